@@ -3,12 +3,13 @@
 import contextlib
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
 import gridctl
-from gridctl.common import contexts, job_folder
+from gridctl.common import contexts, job_folder, shared_files
+from gridctl.common.shared_files import Folder
 from gridctl.errors import ConfigError, Refused
 
 #: Of the configuration's files, and of those that a user may take for one.
@@ -27,6 +28,7 @@ class Home:
     context: contexts.Context | None = None
     tenant: str = ""  #: set in a worker that answers a person who is limited to this tenant
     socket_file: Path | None = None  #: set where `state` may be on a network file system
+    files: Folder = field(default=shared_files, compare=False, repr=False)  #: the access to its `job`
 
     @classmethod
     def at(cls, root: Path | str) -> "Home":
@@ -64,7 +66,7 @@ class Home:
     @cached_property
     def job(self) -> job_folder.JobFolder | None:
         """The job of `gridctl launch` whose home this is; None for a fleet's."""
-        job = job_folder.JobFolder(self.state.parent)
+        job = job_folder.JobFolder(self.state.parent, self.files)
         return job if self.state == job.home and os.path.exists(job.record_file) else None
 
     @property

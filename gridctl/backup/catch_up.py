@@ -21,7 +21,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.fleet import join_names
 from gridctl.model.maintenance import ACTIVE
 from gridctl.model.records import Audit, FreezeAudit, MaintenanceAudit, RelayAudit
-from gridctl.ports.agents import AgentError, AgentRefused, Agents
+from gridctl.ports.agents import AgentError, AgentRefused, Agents, HttpsTransport
 from gridctl.runbook.engine.progress import ended_record
 from gridctl.trust import Authority, IdentityError, TrustError, client_context, peer_of, revocations
 
@@ -102,7 +102,7 @@ async def _ask_nodes(home: Home, notes: list[str]) -> dict[str, NodeStatus]:
 
     async def ask(url: str) -> int:
         async with slots, contextlib.AsyncExitStack() as cleanup:
-            agents = Agents(context, check)
+            agents = Agents(HttpsTransport(context, check))
             cleanup.push_async_callback(agents.close)
             try:
                 statuses[names[url]] = await agents.status(url)

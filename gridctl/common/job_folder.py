@@ -18,7 +18,7 @@ import os
 import shutil
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
@@ -26,6 +26,7 @@ import msgspec
 from gridagent.job.status import can_be_continued
 from gridagent.wire.rulings import Ruling
 from gridctl.common import shared_files
+from gridctl.common.shared_files import Folder
 
 DEFAULT_FOLDER = ".gridctl"
 JOBS, RECORD, HOME = "jobs", "job.json", "controller"
@@ -102,9 +103,10 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class JobFolder:
-    """The paths of one job. Methods raise `OSError`."""
+    """The paths of one job, and the access to them. Methods raise `OSError`."""
 
     path: Path
+    files: Folder = field(default=shared_files, compare=False, repr=False)
 
     @property
     def name(self) -> str:
@@ -173,26 +175,26 @@ class JobFolder:
         return self.start(start) / "stop.json"
 
     def stop_request(self, start: int) -> StopRequest | None:
-        return shared_files.read(self.stop_file(start), StopRequest)
+        return self.files.read(self.stop_file(start), StopRequest)
 
     def started_unix_s(self) -> float:
         """Return when its newest start began, by the file system's clock."""
-        start = self.start(shared_files.newest(self.starts))
+        start = self.start(self.files.newest(self.starts))
         found = next((path for path in (start / "start.json", start) if path.exists()), self.record_file)
         return found.stat().st_mtime
 
     def ending(self, start: int) -> Ending | None:
         """Return how a start has ended; None while it runs, or if all its nodes were lost."""
-        return shared_files.read(self.ending_file(start), Ending)
+        return self.files.read(self.ending_file(start), Ending)
 
     def last_ending(self) -> Ending | None:
         """Return the `ending` of the newest start."""
-        return self.ending(shared_files.newest(self.starts))
+        return self.ending(self.files.newest(self.starts))
 
     def newest_term(self) -> tuple[int, Term | None]:
         """Return the highest term's number, 0 before the first; and its record if that can be read."""
-        number = shared_files.newest(self.terms)
-        return number, shared_files.read(self.term_file(number), Term) if number else None
+        number = self.files.newest(self.terms)
+        return number, self.files.read(self.term_file(number), Term) if number else None
 
     def space_bytes(self, asked_gb: float) -> int:
         """Return how much the job's checkpoints may take: what the policy asks, or else what is harmless."""
@@ -206,11 +208,11 @@ class JobFolder:
 
     def active_unix_s(self) -> float:
         """Return when a launcher last wrote a sign of life, by the file system's clock."""
-        number = shared_files.newest(self.terms)
+        number = self.files.newest(self.terms)
         found = [self.term_file(number), self.starts, self.record_file]
         times = []
         for path in found:
-            if path.name in shared_files.names(path.parent):
+            if path.name in self.files.names(path.parent):
                 if path != self.starts:
                     path.read_bytes()  # NFS refreshes a file's times only when it is opened
                 times.append(path.stat().st_mtime)
@@ -231,7 +233,7 @@ def stand_in_folders(directory: Path) -> list[Path]:
     return [Path(parent, f".{name}") for parent in writable]
 
 
-def jobs_in(top: Path) -> list[JobFolder]:
+def jobs_in(top: Path, files: Folder = shared_files) -> list[JobFolder]:
     """Return the jobs of a folder, by name. Raises `OSError`."""
-    found = (JobFolder(top / JOBS / name) for name in sorted(shared_files.names(top / JOBS)))
-    return [job for job in found if RECORD in shared_files.names(job.path)]
+    found = (JobFolder(top / JOBS / name, files) for name in sorted(files.names(top / JOBS)))
+    return [job for job in found if RECORD in files.names(job.path)]

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from gridctl.common import job_progress, shared_files
+from gridctl.common import job_progress
 from gridctl.common.job_folder import LEADER_SILENT_S, JobFolder
 
 #: A start without an end is taken for lost once no launcher has written for this long.
@@ -29,18 +29,18 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
 def record(job: JobFolder, start: int, loss: Loss) -> None:
     """Raises nothing: on a full disk the job's last line still names the loss."""
     with contextlib.suppress(OSError):
-        shared_files.overwrite(job.start(start) / "loss.json", loss)
+        job.files.overwrite(job.start(start) / "loss.json", loss)
 
 
 def record_fresh_start(job: JobFolder, now_unix_s: float) -> None:
     """Note, once, that the newest start has lost all the work of the earlier ones. Raises nothing."""
     with contextlib.suppress(OSError):
-        path = job.start(shared_files.newest(job.starts)) / _FRESH_START_FILE
+        path = job.start(job.files.newest(job.starts)) / _FRESH_START_FILE
         if not path.exists():
             progress = job_progress.read(job)
             what = "it was continued, but its script has not read its checkpoint"
             repeated_s = round(max(0.0, progress.ran_s - progress.lost_s), 2)
-            shared_files.claim(path, Loss(t_unix_s=now_unix_s, what=what, repeated_s=repeated_s))
+            job.files.claim(path, Loss(t_unix_s=now_unix_s, what=what, repeated_s=repeated_s))
 
 
 def since(job: JobFolder, since_unix_s: float, now_unix_s: float, *, is_running: bool) -> Iterator[Loss]:
@@ -49,15 +49,15 @@ def since(job: JobFolder, since_unix_s: float, now_unix_s: float, *, is_running:
     Args:
         is_running: the newest start is known to run, whatever its heartbeats say.
     """
-    newest = shared_files.newest(job.starts)
+    newest = job.files.newest(job.starts)
     for start in range(newest, 0, -1):
-        if recorded := shared_files.read(job.start(start) / "loss.json", Loss):
+        if recorded := job.files.read(job.start(start) / "loss.json", Loss):
             yield recorded
         elif not (is_running and start == newest) and (
             beat_unix_s := vanished_unix_s(job, start, now_unix_s)
         ):
             yield Loss(t_unix_s=beat_unix_s, what=ALL_LOST)
-        if fresh_start := shared_files.read(job.start(start) / _FRESH_START_FILE, Loss):
+        if fresh_start := job.files.read(job.start(start) / _FRESH_START_FILE, Loss):
             yield fresh_start
         with contextlib.suppress(FileNotFoundError):
             if (job.start(start) / "start.json").stat().st_mtime < since_unix_s:
@@ -70,7 +70,7 @@ def vanished_unix_s(job: JobFolder, start: int, now_unix_s: float) -> float:
     if job.ending(start) or (term and term.start == start and term.status is not None):
         return 0.0
     beat_unix_s = last_beat_unix_s(job, start)
-    is_over = start < shared_files.newest(job.starts) or now_unix_s - beat_unix_s > SILENT_S
+    is_over = start < job.files.newest(job.starts) or now_unix_s - beat_unix_s > SILENT_S
     return beat_unix_s if is_over else 0.0
 
 
@@ -78,7 +78,7 @@ def last_beat_unix_s(job: JobFolder, start: int) -> float:
     """Return when a launcher of this start last wrote its heartbeat; 0 if none has. Raises `OSError`."""
     folder = job.members(start)
     beat_unix_s = 0.0
-    for name in shared_files.names(folder):
+    for name in job.files.names(folder):
         (folder / name).read_bytes()  # NFS refreshes a file's times only when it is opened
         beat_unix_s = max(beat_unix_s, (folder / name).stat().st_mtime)
     return beat_unix_s

@@ -5,7 +5,6 @@ import time
 import msgspec
 
 from gridagent.wire.levels import LIVE
-from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 
 #: The kinds of `Mark`.
@@ -81,7 +80,7 @@ class JobProgress(msgspec.Struct, frozen=True, kw_only=True):
 def read(job: JobFolder) -> JobProgress:
     """Return an empty record for a job that has none. Raises `OSError`."""
     for _ in range(_READ_TRIES):
-        if found := shared_files.read(job.progress_file, JobProgress):
+        if found := job.files.read(job.progress_file, JobProgress):
             return found
         if not job.progress_file.exists():
             break

@@ -12,7 +12,7 @@ They use no lock: Lustre may have none, and NFS 3 keeps the locks of a dead mach
 import errno
 import os
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -21,6 +21,26 @@ T = TypeVar("T")
 _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 #: A file that is written again keeps its size, so that a full disk does not stop a heartbeat.
 _BLOCK_BYTES = 1024
+
+
+class Folder(Protocol):
+    """A machine's access to a job's folder, which may stall or fill up. This module is the real one."""
+
+    def names(self, folder: Path) -> list[str]: ...
+
+    def newest(self, folder: Path) -> int: ...
+
+    def read(self, path: Path, kind: type[T]) -> T | None: ...
+
+    def now_unix_s(self, folder: Path) -> float: ...
+
+    def age_s(self, path: Path, folder: Path) -> float: ...
+
+    def claim(self, path: Path, record: object) -> bool: ...
+
+    def overwrite(self, path: Path, record: object) -> None: ...
+
+    def check_room(self, path: Path, size_bytes: int) -> None: ...
 
 
 def names(folder: Path) -> list[str]:
@@ -68,6 +88,11 @@ def now_unix_s(folder: Path) -> float:
     return folder.stat().st_mtime
 
 
+def age_s(path: Path, folder: Path) -> float:
+    """Return how long ago a file was written. `folder` is touched, to read the file system's clock."""
+    return now_unix_s(folder) - path.stat().st_mtime
+
+
 def claim(path: Path, record: object) -> bool:
     """Create a file with this record, and return True; or False if somebody else has created it."""
     try:
@@ -80,6 +105,14 @@ def claim(path: Path, record: object) -> bool:
 def overwrite(path: Path, record: object) -> None:
     """Write a file that has one writer. In place, since a rename would make a reader's handle stale."""
     _write(path, record, 0)
+
+
+def check_room(path: Path, size_bytes: int) -> None:
+    """Write a file of this size, and remove it. A quota does not show in the free space."""
+    try:
+        path.write_bytes(os.urandom(size_bytes))  # zeros may take no space
+    finally:
+        path.unlink(missing_ok=True)
 
 
 def _write(path: Path, record: object, flags: int) -> None:

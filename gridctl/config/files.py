@@ -3,7 +3,7 @@
 import secrets
 import socket
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -158,14 +158,14 @@ def tenant_warnings(tenant: Tenant, fleet: Fleet) -> Iterator[tuple[str, str]]:
         yield "namespaces", f"{what} has namespaces that [kubernetes] in fleet.toml lacks: {_some(unknown)}"
 
 
-def holder_name(home: Home) -> str:
+def holder_name(home: Home, token_hex: Callable[[int], str] = secrets.token_hex) -> str:
     """Return the home's lease holder name. It persists, so a new controller takes over from a killed one."""
     try:
         if name := home.holder_file.read_text(encoding="utf-8").strip():
             return name
     except FileNotFoundError:
         pass
-    name = f"{socket.gethostname()}-{secrets.token_hex(4)}"
+    name = f"{socket.gethostname()}-{token_hex(4)}"
     home.holder_file.write_text(f"{name}\n", encoding="utf-8")
     return name
 

@@ -1,7 +1,6 @@
 """The controller builds, starts and stops the services of one home."""
 
 import asyncio
-import time
 from functools import partial
 
 from gridagent.common.journal import Writer
@@ -23,6 +22,7 @@ from gridctl.control.fleet.polling.inventory import journal_facts, journal_lost_
 from gridctl.control.fleet.polling.peer_probes import PeerProbes
 from gridctl.control.fleet.polling.poller import POLL_S, PollTimer
 from gridctl.control.fleet.polling.streams import NodeStreams
+from gridctl.control.fleet.ports import SYSTEM_PORTS, Ports
 from gridctl.control.fleet.preconnect import Preconnector
 from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.state import FleetState
@@ -74,7 +74,13 @@ class Controller:
     monitor_type: type[IncidentMonitor] = IncidentMonitor
 
     def __init__(
-        self, home: Home, *, read_only: bool = False, role: Role | None = None, journal: Writer | None = None
+        self,
+        home: Home,
+        *,
+        read_only: bool = False,
+        role: Role | None = None,
+        journal: Writer | None = None,
+        ports: Ports = SYSTEM_PORTS,
     ) -> None:
         # The lambdas call back up to services that are built further down.
         self.fleet: FleetState = FleetState(
@@ -84,6 +90,7 @@ class Controller:
             on_lease_lost=lambda code, text: self.runs.halt(code, text),
             role=role,
             journal=journal,
+            ports=ports,
         )
         fleet = self.fleet
         self.monitor: IncidentMonitor = self.monitor_type(
@@ -101,7 +108,7 @@ class Controller:
         self.poll_timer = PollTimer(fleet.poll, self._nodes_changed)
         self.peer_probes = PeerProbes(fleet.agents, self.monitor.silence_s)
         self.path_probes = PathProbes(fleet)
-        self.preconnector = Preconnector(fleet.agents)
+        self.preconnector = Preconnector(fleet.agents, fleet.clock)
         self.taps = Taps(self._on_record)
         self.archiver = TelemetryArchiver(home, self.taps)
         self.monitor.unread_s = lambda: fleet.poll.lag.unread_s
@@ -114,7 +121,7 @@ class Controller:
             load_cursors(cursors_file, fleet.state.seq),
             lambda name, seq, count: self.taps.shed(fleet.nodes[name], seq, count),
         )
-        self.cursors = CursorFile(cursors_file, self.streams.cursors, lambda: fleet.state.seq)
+        self.cursors = CursorFile(cursors_file, self.streams.cursors, lambda: fleet.state.seq, fleet.clock)
         self._trust_task: asyncio.Task[None] | None = None
         self._service_loop: asyncio.Task[None] | None = None
         self._build_actors()
@@ -354,5 +361,7 @@ class Controller:
             self.monitor.close_ended_silences()
         journal_rollout(self.fleet)
         self.assessor.tick()
-        for incident in self.fleet.state.incidents.abandoned(time.time(), self.fleet.state.plans):
+        for incident in self.fleet.state.incidents.abandoned(
+            self.fleet.clock.unix_s(), self.fleet.state.plans
+        ):
             close_incident(self.fleet.state, incident.id, "all its plans expired without being applied")

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from gridagent.common.journal import JournalError
 from gridagent.common.lifeline import stop_event
-from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder, Term
 from gridctl.control.controller import Controller
 from gridctl.control.fleet.polling.own_node import OwnNodeFile
+from gridctl.control.fleet.ports import SYSTEM_PORTS, Ports
 from gridctl.control.fleet.role import FENCES_PER_TERM, Role
 from gridctl.control.ladder import records
 from gridctl.control.process import prepare_process, run_until
@@ -60,7 +60,7 @@ class FolderRole(Role):
     def _record(self) -> Term:
         """Return what this term's launcher has last written; an empty record if that cannot be read."""
         with suppress(OSError):
-            if record := shared_files.read(self._job.term_file(self._term), Term):
+            if record := self._job.files.read(self._job.term_file(self._term), Term):
                 return record
         return Term(start=0, node="")
 
@@ -81,13 +81,16 @@ class ReaderRole(Role):
 class JobController(Controller):
     """It starts once its launcher has won the election, and takes over from the journal."""
 
-    def __init__(self, home: Home, job: JobFolder, term: int) -> None:
-        super().__init__(home, role=FolderRole(job, term), journal=FolderJournal(home, job, term))
+    def __init__(self, home: Home, job: JobFolder, term: int, ports: Ports) -> None:
+        journal = FolderJournal(home, job, term, lambda path: ports.open_journal(path, ports.clock.unix_s))
+        super().__init__(home, role=FolderRole(job, term), journal=journal, ports=ports)
         self._job = job
         self._term = term
         self.notifier.receipts.drain_s = _LAST_PAGES_S
-        leader = shared_files.read(job.term_file(term), Term) or Term(start=0, node="")
-        self._own_node = OwnNodeFile(home.state / "own-node.json", leader.node, leader.start)
+        leader = job.files.read(job.term_file(term), Term) or Term(start=0, node="")
+        self._own_node = OwnNodeFile(
+            home.state / "own-node.json", leader.node, leader.start, job.files, ports.clock
+        )
         self.fleet.poll.inherited = self._own_node.read()
 
     async def start(self) -> None:
@@ -111,7 +114,7 @@ class JobController(Controller):
 
     async def close(self) -> None:
         with suppress(GridctlError, OSError):  # the leader has no journal of its own
-            record = shared_files.read(self._job.term_file(self._term), Term)
+            record = self._job.files.read(self._job.term_file(self._term), Term)
             if record and record.ruling:
                 journal_ruling(self.fleet.state, self._job.name, record.ruling, f"start {record.start}")
             if record and (request := self._job.stop_request(record.start)):
@@ -147,7 +150,7 @@ async def _serve(folder: str, socket: str, term: str = "", listen: str = "") -> 
     home = Home(Path(folder), Path(folder), socket_file=Path(socket))
     if home.job is None:
         raise Refused("not-possible", f"{folder} does not belong to a job of `gridctl launch`")
-    controller = JobController(home, home.job, int(term)) if term else HistoryReader(home)
+    controller = JobController(home, home.job, int(term), SYSTEM_PORTS) if term else HistoryReader(home)
     await run_until(controller, stop, listen or None)
 
 

@@ -5,11 +5,12 @@ The folder takes the place of the database: creating `terms/N` is the election, 
 
 import os
 import shutil
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from gridagent.common import journal
-from gridagent.common.journal import GENESIS, Journal, Record
-from gridctl.common import shared_files
+from gridagent.common.journal import GENESIS, Journal, Record, Writer
 from gridctl.common.job_folder import JobFolder
 from gridctl.errors import Refused
 from gridctl.home import Home
@@ -18,7 +19,7 @@ from gridctl.home import Home
 def check_term(job: JobFolder, term: int) -> None:
     """Raise `Refused` unless `term` is the job's newest."""
     try:
-        newest = shared_files.newest(job.terms)
+        newest = job.files.newest(job.terms)
     except OSError as error:
         raise Refused("journal", f"nothing was done: cannot read {job.terms}: {error.strerror}") from error
     if os.path.lexists(job.hold_file):
@@ -34,12 +35,14 @@ class FolderJournal:
     An acknowledged record is in that copy: its writer saw no newer term after it had reached the disk.
     """
 
-    def __init__(self, home: Home, job: JobFolder, term: int) -> None:
+    def __init__(
+        self, home: Home, job: JobFolder, term: int, open_journal: Callable[[Path], Writer] = Journal
+    ) -> None:
         self._job = job
         self._term = term
         check_term(job, term)
         for lock in (home.journal / "writer.lock", home.history / "writer.lock", home.trust / "lock"):
-            if lock.name in shared_files.names(lock.parent):
+            if lock.name in job.files.names(lock.parent):
                 lock.unlink(missing_ok=True)  # NFS keeps the lock of a machine that has died
         for segment in journal.segments(home.journal)[-1:]:
             copy = home.state / f"journal.{term}.part"
@@ -49,7 +52,7 @@ class FolderJournal:
                 os.fsync(new.fileno())
             check_term(job, term)
             copy.replace(segment)
-        self._journal = Journal(home.journal)
+        self._journal = open_journal(home.journal)
         check_term(job, term)
 
     @property

@@ -1,13 +1,15 @@
 """The controller's journal: writes its records, and answers questions about its plans and runs."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.common.journal import (
     Journal,
     JournalDamaged,
@@ -20,6 +22,7 @@ from gridagent.common.journal import (
     read,
     verify,
 )
+from gridagent.job.ports import Clock
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.folded import POLICY as POLICY
@@ -49,8 +52,18 @@ ACTOR: ContextVar[str] = ContextVar("actor", default="")
 class JournalState(FoldedState):
     """The only writer of the home's journal. Raises `GridctlError` if another writer is running."""
 
-    def __init__(self, home: Home, actor: str, shared: Writer | None = None) -> None:
+    def __init__(
+        self,
+        home: Home,
+        actor: str,
+        shared: Writer | None = None,
+        *,
+        clock: Clock = SYSTEM_CLOCK,
+        token_hex: Callable[[int], str] = secrets.token_hex,
+    ) -> None:
         super().__init__()
+        self.clock = clock  #: of its records, and so of all that is compared with them
+        self._token_hex = token_hex
         self._is_shared = shared is not None
         self._folder = home.journal
         self._actor = actor
@@ -61,7 +74,7 @@ class JournalState(FoldedState):
         self.unwritten: list[FreezeAudit | RelayAudit] = []  #: in force, but could not be written yet
         self._appended = asyncio.Event()
         try:
-            self._journal = shared or Journal(home.journal)
+            self._journal = shared or Journal(home.journal, clock.unix_s)
         except JournalLocked as error:
             raise GridctlError(str(error)) from error
         self.damage = ""  #: why the journal cannot be trusted, else empty
@@ -93,6 +106,11 @@ class JournalState(FoldedState):
     def head(self) -> str:
         """Hash of the last record."""
         return self._journal.head
+
+    def new_id(self, prefix: str = "", size_bytes: int = 4) -> str:
+        """Return a random name for an incident, a plan, a run or an order, such as "i-0badcafe"."""
+        token = self._token_hex(size_bytes)
+        return f"{prefix}-{token}" if prefix else token
 
     def write(self, record: RecordData) -> Record:
         """Write one record to disk. Raises `Refused` (`disk-full` or `journal`); the caller must stop."""

@@ -5,7 +5,7 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -81,8 +81,124 @@ class AgentRefused(AgentError):
         self.held_by = held_by  #: the run that holds the node, if that is the cause
 
 
+class Transport(Protocol):
+    """Carries requests to the agents. Methods raise `AgentError`. See `HttpsTransport`."""
+
+    async def call(self, method: str, url: str, response_type: type[T], **options: Any) -> T:
+        """Like `request`, and decode the response."""
+
+    async def request(
+        self,
+        method: str,
+        url: str,
+        *,
+        params: dict[str, str | int | float] | None = None,
+        body: msgspec.Struct | None = None,
+        content: bytes | None = None,
+        read_s: float = READ_S,
+    ) -> bytes: ...
+
+    def stream(
+        self, url: str, node: str, position: Position, hold_s: float, sheds: Callable[[], bool]
+    ) -> AsyncGenerator[Unpacked, None]: ...
+
+    async def close(self) -> None: ...
+
+
 class Agents:
-    """A client for all agents of a fleet, with persistent connections. Close it on the loop that used it.
+    """A client for all agents of a fleet. Close it on the loop that used it."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def close(self) -> None:
+        await self._transport.close()
+
+    async def status(self, url: str) -> NodeStatus:
+        return await self._transport.call("GET", f"{url}/v1/status", NodeStatus)
+
+    async def launch(self, url: str, job: str, rank: int) -> LaunchSpec:
+        return await self._transport.call(
+            "GET", f"{url}/v1/launch", LaunchSpec, params={"job": job, "rank": rank}
+        )
+
+    async def output(self, url: str, query: OutputQuery) -> list[OutputSegment]:
+        return await self._transport.call(
+            "POST", f"{url}/v1/output", list[OutputSegment], body=query, read_s=LIST_S
+        )
+
+    async def lease(self, url: str, request: LeaseRequest) -> LeaseReply:
+        return await self._transport.call("POST", f"{url}/v1/lease", LeaseReply, body=request)
+
+    async def get_crl(self, url: str) -> bytes:
+        """Return the agent's revocation list."""
+        return await self._transport.request("GET", f"{url}/v1/crl")
+
+    async def checkpoint_file(self, url: str, tier: str, path: str) -> bytes:
+        """Return a manifest or an encrypted chunk."""
+        return await self._transport.request("GET", f"{url}/v1/checkpoint/{tier}/{path}", read_s=LIST_S)
+
+    async def put_crl(self, url: str, pem: bytes) -> None:
+        """Send the agent a revocation list; it refuses one that is older than its own."""
+        await self._transport.call("PUT", f"{url}/v1/crl", dict[str, Any], content=pem)
+
+    async def probe(self, url: str, node: str, node_url: str) -> float | None:
+        """Have the agent probe another node. Return the round trip in us, which its stream also reports."""
+        target = urlsplit(node_url)
+        params = {"node": node, "host": target.hostname or "", "port": target.port or 443}
+        return number(
+            (await self._transport.call("POST", f"{url}/v1/probe", dict[str, Any], params=params)).get(
+                "rtt_us"
+            )
+        )
+
+    async def introduce(self, url: str, others: dict[str, str]) -> list[str]:
+        """Have the agent keep connections to other nodes (name -> URL). Return those that respond."""
+        return await self._transport.call(
+            "POST", f"{url}/v1/introduce", list[str], body=Introduction(urls=others), read_s=2 * READ_S
+        )
+
+    async def freeze(self, url: str, request: FreezeRequest) -> FreezeReply:
+        return await self._transport.call("POST", f"{url}/v1/freeze", FreezeReply, body=request)
+
+    async def operate(self, url: str, request: OpRequest) -> OpStatus:
+        """Start the operation, or join the one with this id, and wait until it ends."""
+        return await self._transport.call(
+            "POST", f"{url}/v1/ops", OpStatus, body=request, read_s=request.deadline_s + READ_S
+        )
+
+    async def op(self, url: str, op: str, wait_s: float = 0.0) -> OpStatus:
+        return await self._transport.call(
+            "GET", f"{url}/v1/ops/{op}", OpStatus, params={"wait_s": wait_s}, read_s=wait_s + READ_S
+        )
+
+    async def evidence(self, url: str, name: str, offset: int) -> bytes:
+        """Return a chunk of an archive from `offset`; empty at the end."""
+        return await self._transport.request("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
+
+    async def holdings(self, url: str, where: str, job: str) -> Holdings:
+        """List checkpoints on the "node", in its "shared" folder or in its "object" store."""
+        return await self._transport.call(
+            "GET", f"{url}/v1/checkpoints/{where}", Holdings, params={"job": job}, read_s=LIST_S
+        )
+
+    async def items(self, url: str, tier: str, path: str) -> list[Item]:
+        return await self._transport.call(
+            "GET", f"{url}/v1/manifest/{tier}/{path}", list[Item], read_s=LIST_S
+        )
+
+    def stream(
+        self, url: str, node: str, position: Position, hold_s: float, sheds: Callable[[], bool]
+    ) -> AsyncGenerator[Unpacked, None]:
+        """Yield a node's records in batches until the connection ends. Raises `AgentError`.
+
+        The agent may hold routine samples back for `hold_s`. Most of them are left out while `sheds()`.
+        """
+        return self._transport.stream(url, node, position, hold_s, sheds)
+
+
+class HttpsTransport:
+    """The real `Transport`, with persistent connections.
 
     Args:
         context: The TLS context.
@@ -108,78 +224,9 @@ class Agents:
         if session:
             await session.close()
 
-    async def status(self, url: str) -> NodeStatus:
-        return await self._call("GET", f"{url}/v1/status", NodeStatus)
-
-    async def launch(self, url: str, job: str, rank: int) -> LaunchSpec:
-        return await self._call("GET", f"{url}/v1/launch", LaunchSpec, params={"job": job, "rank": rank})
-
-    async def output(self, url: str, query: OutputQuery) -> list[OutputSegment]:
-        return await self._call("POST", f"{url}/v1/output", list[OutputSegment], body=query, read_s=LIST_S)
-
-    async def lease(self, url: str, request: LeaseRequest) -> LeaseReply:
-        return await self._call("POST", f"{url}/v1/lease", LeaseReply, body=request)
-
-    async def get_crl(self, url: str) -> bytes:
-        """Return the agent's revocation list."""
-        return await self._request("GET", f"{url}/v1/crl")
-
-    async def checkpoint_file(self, url: str, tier: str, path: str) -> bytes:
-        """Return a manifest or an encrypted chunk."""
-        return await self._request("GET", f"{url}/v1/checkpoint/{tier}/{path}", read_s=LIST_S)
-
-    async def put_crl(self, url: str, pem: bytes) -> None:
-        """Send the agent a revocation list; it refuses one that is older than its own."""
-        await self._call("PUT", f"{url}/v1/crl", dict[str, Any], content=pem)
-
-    async def probe(self, url: str, node: str, node_url: str) -> float | None:
-        """Have the agent probe another node. Return the round trip in us, which its stream also reports."""
-        target = urlsplit(node_url)
-        params = {"node": node, "host": target.hostname or "", "port": target.port or 443}
-        return number(
-            (await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=params)).get("rtt_us")
-        )
-
-    async def introduce(self, url: str, others: dict[str, str]) -> list[str]:
-        """Have the agent keep connections to other nodes (name -> URL). Return those that respond."""
-        return await self._call(
-            "POST", f"{url}/v1/introduce", list[str], body=Introduction(urls=others), read_s=2 * READ_S
-        )
-
-    async def freeze(self, url: str, request: FreezeRequest) -> FreezeReply:
-        return await self._call("POST", f"{url}/v1/freeze", FreezeReply, body=request)
-
-    async def operate(self, url: str, request: OpRequest) -> OpStatus:
-        """Start the operation, or join the one with this id, and wait until it ends."""
-        return await self._call(
-            "POST", f"{url}/v1/ops", OpStatus, body=request, read_s=request.deadline_s + READ_S
-        )
-
-    async def op(self, url: str, op: str, wait_s: float = 0.0) -> OpStatus:
-        return await self._call(
-            "GET", f"{url}/v1/ops/{op}", OpStatus, params={"wait_s": wait_s}, read_s=wait_s + READ_S
-        )
-
-    async def evidence(self, url: str, name: str, offset: int) -> bytes:
-        """Return a chunk of an archive from `offset`; empty at the end."""
-        return await self._request("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
-
-    async def holdings(self, url: str, where: str, job: str) -> Holdings:
-        """List checkpoints on the "node", in its "shared" folder or in its "object" store."""
-        return await self._call(
-            "GET", f"{url}/v1/checkpoints/{where}", Holdings, params={"job": job}, read_s=LIST_S
-        )
-
-    async def items(self, url: str, tier: str, path: str) -> list[Item]:
-        return await self._call("GET", f"{url}/v1/manifest/{tier}/{path}", list[Item], read_s=LIST_S)
-
     async def stream(
         self, url: str, node: str, position: Position, hold_s: float, sheds: Callable[[], bool]
     ) -> AsyncGenerator[Unpacked, None]:
-        """Yield a node's records in batches until the connection ends. Raises `AgentError`.
-
-        The agent may hold routine samples back for `hold_s`. Most of them are left out while `sheds()`.
-        """
         target, lines, unpacker = f"{url}/v1/stream", Lines(), Unpacker(node)
         params, headers = {**position._asdict(), "hold_s": hold_s}, {"Accept": CONTENT_TYPE}
         self._streams += 1
@@ -201,20 +248,20 @@ class Agents:
         finally:
             self._streams -= 1
 
-    async def _call(
+    async def call(
         self,
         method: str,
         url: str,
         response_type: type[T],
         **options: Any,
     ) -> T:
-        content = await self._request(method, url, **options)
+        content = await self.request(method, url, **options)
         try:
             return msgspec.json.decode(content, type=response_type)
         except msgspec.MsgspecError as error:
             raise AgentRefused("version-skew", f"unexpected response from {url}: {error}") from error
 
-    async def _request(
+    async def request(
         self,
         method: str,
         url: str,

@@ -24,3 +24,6 @@ class SystemClock:
         thread = threading.Thread(target=work, daemon=True)
         thread.start()
         return thread
+
+
+SYSTEM_CLOCK = SystemClock()

@@ -1,6 +1,5 @@
 """Serve `gridctl keys`: split an escrow among people, and collect their shares in memory."""
 
-import time
 from collections.abc import Callable
 
 from gridagent.wire import DEFAULT_TENANT
@@ -45,7 +44,11 @@ class Custody:
 
     def forget_expired(self) -> None:
         """Drop the shares that have waited too long."""
-        self._given = {given: until_s for given, until_s in self._given.items() if until_s > time.monotonic()}
+        self._given = {
+            given: until_s
+            for given, until_s in self._given.items()
+            if until_s > self._fleet.clock.monotonic_s()
+        }
 
     def close(self) -> None:
         """Lock all: as a standby, this controller would not hear of a later `lock`."""
@@ -78,7 +81,7 @@ class Custody:
         self._audit("share", request, f"the share of {holder}", holder=holder, split=split.public)
         if not (is_new or escrow.is_locked):
             return  # a holder has checked their share
-        self._given[escrow.tenant, share] = time.monotonic() + SHARE_S
+        self._given[escrow.tenant, share] = self._fleet.clock.monotonic_s() + SHARE_S
         if len(given := self._shares_of(escrow.tenant, split)) >= split.threshold:
             escrow.unlock(shares.combine(split, given.values()))
             self._forget(escrow.tenant)

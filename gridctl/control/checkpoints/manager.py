@@ -4,7 +4,6 @@ import asyncio
 import logging
 import math
 import re
-import time
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
@@ -137,7 +136,9 @@ class CheckpointManager:
         for job in self._last_progress.keys() - progress.keys():
             del self._last_progress[job]
         self._waiting = {job: since for job, since in self._waiting.items() if job in resuming}
-        self._paused = {job: until_s for job, until_s in self._paused.items() if until_s > time.monotonic()}
+        self._paused = {
+            job: until_s for job, until_s in self._paused.items() if until_s > self._fleet.clock.monotonic_s()
+        }
         for job, latest in progress.items():
             if (
                 latest != self._last_progress.get(job)
@@ -158,15 +159,15 @@ class CheckpointManager:
         fleet, took_s = self._fleet, 0.0
         try:
             async with self._locks[name]:
-                began_s = time.monotonic()
+                began_s = fleet.clock.monotonic_s()
                 catalog = await fleet.catalogs.of(name)
-                took_s = time.monotonic() - began_s
+                took_s = fleet.clock.monotonic_s() - began_s
                 await self._restore_if_armed(name, catalog)
                 ours = [c for c in catalog.checkpoints if c.series in fleet.state.marks.rewinds]
                 await self._remove(catalog, removals(replace(catalog, checkpoints=ours)), POLICY)
         except Exception as error:
             log.warning("checkpoints of %s: %s", name, error, exc_info=not isinstance(error, GridctlError))
-        self._paused[name] = time.monotonic() + max(_PAUSE_S, _PAUSE_FACTOR * took_s)
+        self._paused[name] = fleet.clock.monotonic_s() + max(_PAUSE_S, _PAUSE_FACTOR * took_s)
         del self._tasks[name]
 
     async def _restore_if_armed(self, name: str, catalog: Catalog) -> None:
@@ -214,8 +215,10 @@ class CheckpointManager:
             self._request_operator(job, session, why, "It is then restored")
             return
         if self._waiting.get(job, ("", 0.0))[0] != session:
-            self._waiting[job] = session, time.monotonic()
-        is_overdue = bool(catalog.blind) and time.monotonic() - self._waiting[job][1] > _HIDDEN_S
+            self._waiting[job] = session, self._fleet.clock.monotonic_s()
+        is_overdue = (
+            bool(catalog.blind) and self._fleet.clock.monotonic_s() - self._waiting[job][1] > _HIDDEN_S
+        )
         is_last_series = first.series == named(catalog, job)[0].series
         await self._begin_restore(job, session, job if is_last_series and not is_overdue else first.id)
 
@@ -245,7 +248,7 @@ class CheckpointManager:
             audit = Audit(what="checkpoint-restore", state="failed", id=checkpoint, who=POLICY, text=why)
             self._fleet.state.write(replace(audit, rest={"session": session, "failure": why}))
             return
-        if begun_unix_s and 0 <= time.time() - begun_unix_s[-1] < backoff_s(len(begun_unix_s), 2.0, math.inf):
+        if begun_unix_s and 0 <= self._fleet.clock.unix_s() - begun_unix_s[-1] < backoff_s(len(begun_unix_s), 2.0, math.inf):
             self._last_progress.pop(job, None)
             return
         gate = Gate(who=POLICY, reason="auto", yes=True)

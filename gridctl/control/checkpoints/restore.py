@@ -2,8 +2,6 @@
 
 import asyncio
 import math
-import secrets
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -248,7 +246,7 @@ class _Restore:
         schedule: Schedule,
     ) -> None:
         self._schedule = schedule
-        self.name = f"c-{secrets.token_hex(4)}"
+        self.name = fleet.state.new_id("c")
         self._fleet, self._job, self._nodes, self._gate, self._epoch = fleet, job, nodes, gate, epoch
         self._members = members_of(job, nodes)
         self._on_node: dict[str, list[Member]] = {}
@@ -261,7 +259,9 @@ class _Restore:
         audit = Audit(what="checkpoint-restore", state=state, id=checkpoint, run=self.name, text=text)
         details = {"session": self._members[0].session, **more}
         self._fleet.state.write(
-            replace(audit, who=gate.who, reason=gate.reason, t_unix_s=time.time(), rest=details)
+            replace(
+                audit, who=gate.who, reason=gate.reason, t_unix_s=self._fleet.clock.unix_s(), rest=details
+            )
         )
 
     async def attempt(self, checkpoint: Checkpoint, *, force: bool) -> Trial:
@@ -324,7 +324,7 @@ class _Restore:
             tenant=tenant,
             series=order.series
             if (job, tenant) == (checkpoint.job, checkpoint.tenant)
-            else secrets.token_hex(8),
+            else self._fleet.state.new_id(size_bytes=8),
             rewinds=[
                 *order.rewinds,
                 (0, checkpoint.epoch, checkpoint.step),
@@ -376,7 +376,12 @@ async def _terms(
     asker = {"run": run, "who": who, "id": checkpoint.id}
     attestation = await admission.admit_key(fleet, node.name, offer, f"the keys of {checkpoint.id}", asker)
     return Terms(
-        offer, node.name, tenant, checkpoint.id, time.time() + restoring.read_s(checkpoint), attestation
+        offer,
+        node.name,
+        tenant,
+        checkpoint.id,
+        fleet.clock.unix_s() + restoring.read_s(checkpoint),
+        attestation,
     )
 
 

@@ -3,7 +3,6 @@
 Rotation only adds a key, so it is safe at any moment. All care lies in `retire`.
 """
 
-import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
@@ -100,8 +99,8 @@ class Rotation:
         for run in state.unfinished_runs():
             if _mentions(state.plans[state.runs[run][0]], keys):
                 raise Refused("busy", f"run {run} needs an older key until it ends: `gridctl run show {run}`")
-        for plan in state.unapplied_plans(time.time()):
-            left_s = plan.expires_unix_s - time.time()
+        for plan in state.unapplied_plans(self._fleet.clock.unix_s()):
+            left_s = plan.expires_unix_s - self._fleet.clock.unix_s()
             if _mentions(plan, keys):
                 text = f"plan {plan.id} would give {plan.job} an older key; it expires in {left_s:.0f} s"
                 raise Refused("busy", text)

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections import defaultdict
 
 from msgspec.structs import replace
@@ -53,7 +52,7 @@ class Starts:
         fleet = self._fleet
         try:
             answer = await self._decide(job)
-            key = ["start", job, answer.why, str(int(time.time() // _NOTE_EACH_S))]
+            key = ["start", job, answer.why, str(int(fleet.clock.unix_s() // _NOTE_EACH_S))]
             verb = {"resume": "resumes", "fresh": "starts fresh", "wait": "cannot start yet"}[answer.how]
             fleet.state.write_once(Note(job=job, text=f"{job} {verb}: {answer.why}", key=key))
             await asyncio.gather(*(self._tell(name, job, some, answer) for name, some in tokens.items()))

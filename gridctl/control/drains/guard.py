@@ -4,7 +4,6 @@ A freeze or a full journal does not stop this: a budget that stood still would b
 """
 
 import asyncio
-import time
 
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.drains.situations import situations
@@ -44,7 +43,7 @@ class Guard:
             return
         async with self._lock:
             budgets = Budgets(self._fleet.kubernetes.client, self._fleet.config.fleet.name)
-            reread, refusals = bool(self.problem) or time.monotonic() >= self._reread_s, []
+            reread, refusals = bool(self.problem) or self._fleet.clock.monotonic_s() >= self._reread_s, []
             try:
                 for namespace in dict.fromkeys(access.namespaces or [""]) if reread else ():
                     refusals += await self._read(budgets, namespace)
@@ -62,7 +61,7 @@ class Guard:
         except KubeRefused as error:
             return [error]
         others = {uid: b for uid, b in self._present.items() if namespace not in ("", b.namespace)}
-        self._present, self._reread_s = others | found, time.monotonic() + _REREAD_S
+        self._present, self._reread_s = others | found, self._fleet.clock.monotonic_s() + _REREAD_S
         return []
 
     async def _write_changes(self, budgets: Budgets) -> list[KubeRefused]:
@@ -88,7 +87,7 @@ class Guard:
         fleet = self._fleet
         if not fleet.policy.drains.enabled:
             return {}
-        claims = fleet.state.claims(time.time())
+        claims = fleet.state.claims(fleet.clock.unix_s())
         sessions = {member.session for plan in claims.runs.values() for member in plan.members}
         # A plan's spare is guarded before the run starts; but a mere plan does not hold up its drain.
         sessions |= {move.target.session for plan in claims.plans for move in plan.moves}
@@ -97,13 +96,13 @@ class Guard:
 
     def _released(self) -> set[str]:
         """Return the drained nodes that are empty or past the deadline, even if that cannot be journaled."""
-        fleet, now_s = self._fleet, time.monotonic()
+        fleet, now_s = self._fleet, self._fleet.clock.monotonic_s()
         found = {name: now for name, now in situations(fleet, self.nodes()).items() if now.entry}
         released = {name for name, now in found.items() if now.occupied is False}
         self._seen_s = {name: self._seen_s.get(name, now_s) for name, now in found.items() if now.occupied}
         for name, seen_s in self._seen_s.items():
             drain = fleet.state.waiting_drains.by_node.get(name)
-            waited_s = time.time() - drain.since_unix_s if drain else now_s - seen_s
+            waited_s = fleet.clock.unix_s() - drain.since_unix_s if drain else now_s - seen_s
             overdue = is_overdue(waited_s, fleet.policy.drains.deadline_s, moving=found[name].moving)
             if overdue or (drain and drain.expired):
                 released.add(name)

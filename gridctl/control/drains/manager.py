@@ -1,8 +1,6 @@
 """Follow the drains of nodes that hold ranks. It never changes a node in the scheduler."""
 
 import asyncio
-import secrets
-import time
 from collections.abc import Sequence
 
 from gridctl.common.tasks import end_tasks
@@ -87,7 +85,7 @@ class DrainManager:
         policy = fleet.policy.drains
         for name, now in situations(fleet, self._guard.nodes()).items():
             drain = drains.get(name)
-            state = next_state(drain, now, time.time(), policy.deadline_s)
+            state = next_state(drain, now, fleet.clock.unix_s(), policy.deadline_s)
             if state == "begun" and now.entry and policy.enabled:
                 drain = self._new(now.entry)
             if drain is None:
@@ -130,7 +128,7 @@ class DrainManager:
         return Drain(
             node=entry.name,
             scheduler=entry.scheduler,
-            incident="" if entry.ours else next(known, f"i-{secrets.token_hex(4)}"),
+            incident="" if entry.ours else next(known, self._fleet.state.new_id("i")),
             title=title_of(entry),
-            since_unix_s=time.time(),
+            since_unix_s=self._fleet.clock.unix_s(),
         )

@@ -38,7 +38,9 @@ class Mover:
 
     async def tick(self) -> None:
         state = self._fleet.state
-        self._retry_s = {key: at_s for key, at_s in self._retry_s.items() if at_s > time.monotonic()}
+        self._retry_s = {
+            key: at_s for key, at_s in self._retry_s.items() if at_s > self._fleet.clock.monotonic_s()
+        }
         drains = dict(state.waiting_drains.by_node)
         for node, jobs in jobs_by_node(self._fleet, drains).items():
             drain = drains[node]
@@ -50,7 +52,7 @@ class Mover:
                 except GridctlError as error:
                     code = error.code if isinstance(error, Refused) else type(error).__name__
                     if code != "busy":
-                        self._retry_s[drain.incident, job.name] = time.monotonic() + _RETRY_S
+                        self._retry_s[drain.incident, job.name] = self._fleet.clock.monotonic_s() + _RETRY_S
                     text = f"{job.name} cannot leave {node} yet: {error}"
                     note_once(state, drain, f"{job.name} {code}", text)
 
@@ -94,11 +96,11 @@ class Mover:
         known = state.incidents.open_for(drain.node, job)
         incident = known.id if known else drain.incident
         newest = None
-        for plan in state.claims(time.time()).plans:
+        for plan in state.claims(fleet.clock.unix_s()).plans:
             if plan.incident not in (incident, drain.incident) or plan.job != job or not plan.moves_job:
                 continue
             fault = "" if plan.incident == incident else f"{drain.node} has a fault, incident {incident}"
-            if not (why := fault or why_outdated(plan, fleet.nodes, fleet.scheduling, time.time())):
+            if not (why := fault or why_outdated(plan, fleet.nodes, fleet.scheduling, fleet.clock.unix_s())):
                 newest = plan
             elif plan.who == PROPOSER:
                 withdraw(state, plan, why)
@@ -112,7 +114,7 @@ class Mover:
         view = await self._schedulers.poll_now()
         if drain.node not in view.drained_by_others() or not self._is_due(drain):
             raise Refused("stale-plan", "the drain has ended")
-        if why := why_outdated(plan, self._fleet.nodes, view, time.time()):
+        if why := why_outdated(plan, self._fleet.nodes, view, self._fleet.clock.unix_s()):
             raise Refused("stale-plan", why)
 
 

@@ -6,8 +6,6 @@ writes a checkpoint.
 
 import asyncio
 import logging
-import secrets
-import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -50,7 +48,7 @@ class Notices:
 
     async def tick(self, jobs: list[Job]) -> None:
         """Raises `Refused` on a journal error."""
-        fleet, now_unix_s = self._fleet, time.time()
+        fleet, now_unix_s = self._fleet, self._fleet.clock.unix_s()
         of_nodes, entries = self._of_nodes(now_unix_s), defaultdict[tuple[str, str], set[str]](set)
         due = []
         for job in jobs:
@@ -143,7 +141,7 @@ class Notices:
             return
         can_save = job.state == "training" and lifetimes.takes_checkpoints(job)
         if can_save and self._is_first(job, "save", why, "writes a checkpoint"):
-            order = Preempt("save", why, secrets.token_hex(8), _SAVE_S)
+            order = Preempt("save", why, self._fleet.state.new_id(size_bytes=8), _SAVE_S)
             self._start(job, lambda: self._send(job, lifetimes.live(job), order))
 
     def _hold(self, job: Job, rank: Rank, wait_s: float) -> None:

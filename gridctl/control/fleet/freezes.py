@@ -11,7 +11,7 @@ from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.records import FreezeAudit, RelayAudit, given
-from gridctl.ports.agents import AgentError, AgentRefused, Agents
+from gridctl.ports.agents import AgentError, AgentRefused, Agents, HttpsTransport
 from gridctl.trust import IdentityError
 
 
@@ -105,11 +105,12 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
             raise ConfigError(str(error)) from error
         if why := tls_identity.read_only_reason:
             raise Refused("read-only", f"nothing was frozen: {why}")
-        agents = Agents(
+        transport = HttpsTransport(
             tls_identity.context,
             lambda url, tls: tls_identity.check(tls, names.get(url, "")),
             tls_identity.certificate_problem,
         )
+        agents = Agents(transport)
         try:
             return await relay(agents, request, urls)
         finally:

@@ -18,14 +18,14 @@ from gridagent.wire.exposure import Gone, Inquiry
 from gridagent.wire.fabric import PROBE_S_MAX
 from gridctl.control.fleet.role import Role
 from gridctl.errors import Refused
-from gridctl.ports.agents import READ_S, AgentRefused, Agents, T
+from gridctl.ports.agents import READ_S, AgentRefused, Agents, T, Transport
 
 
 class GuardedAgents(Agents):
     """Refuses as an agent would that has seen the next leader's fence."""
 
-    def __init__(self, role: Role, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, role: Role, transport: Transport) -> None:
+        super().__init__(transport)
         self._role = role
 
     async def lease(self, url: str, request: LeaseRequest) -> LeaseReply:
@@ -42,24 +42,30 @@ class GuardedAgents(Agents):
 
     async def put_controllers(self, url: str, urls: list[str]) -> None:
         """Tell the agent where it can renew its certificate."""
-        await self._call("PUT", f"{url}/v1/controllers", dict[str, Any], content=msgspec.json.encode(urls))
+        await self._transport.call(
+            "PUT", f"{url}/v1/controllers", dict[str, Any], content=msgspec.json.encode(urls)
+        )
 
     async def devices(self, url: str) -> DeviceReport:
         """Return the node's recent readings."""
-        return await self._call("GET", f"{url}/v1/devices", DeviceReport)
+        return await self._transport.call("GET", f"{url}/v1/devices", DeviceReport)
 
     async def tpm(self, url: str, what: str, request: TpmRequest, answer: type[T]) -> T:
         """Ask the node's TPM, which changes nothing."""
         read_s = request.timeout_s + READ_S
-        return await self._call("POST", f"{url}/v1/tpm/{what}", answer, body=request, read_s=read_s)
+        return await self._transport.call("POST", f"{url}/v1/tpm/{what}", answer, body=request, read_s=read_s)
 
     async def gone(self, url: str, inquiry: Inquiry) -> list[Gone]:
         """Return what the node confirms to be gone."""
-        return await self._call("POST", f"{url}/v1/gone", list[Gone], content=msgspec.json.encode(inquiry))
+        return await self._transport.call(
+            "POST", f"{url}/v1/gone", list[Gone], content=msgspec.json.encode(inquiry)
+        )
 
     async def fabric(self, url: str, what: str, request: msgspec.Struct, answer: type[T]) -> T:
         """Have the node probe its paths, or describe a set-up."""
-        return await self._call("POST", f"{url}/v1/fabric/{what}", answer, body=request, read_s=PROBE_S_MAX)
+        return await self._transport.call(
+            "POST", f"{url}/v1/fabric/{what}", answer, body=request, read_s=PROBE_S_MAX
+        )
 
     def _check_leads(self) -> None:
         try:

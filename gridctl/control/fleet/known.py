@@ -2,6 +2,7 @@
 
 from typing import Protocol
 
+from gridagent.job.ports import Clock
 from gridctl.config.files import Fleet
 from gridctl.control.fleet.checkpoint_catalog import Catalogs
 from gridctl.control.fleet.checks import Checks
@@ -19,6 +20,7 @@ from gridctl.runbook.scheduling import SchedulerView
 class KnownFleet(Protocol):
     """The home's files, the journal and the last poll. Nothing here changes a node or a scheduler."""
 
+    clock: Clock
     home: Home
     files: HomeFiles
     state: JournalState

@@ -6,10 +6,11 @@ of a partition. Only if too few of them answer, as with one dead node of two, th
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
+from gridagent.common.clock import SYSTEM_CLOCK
+from gridagent.job.ports import Clock
 from gridagent.wire import LeaseReply, LeaseRequest
 from gridctl.errors import Refused
 from gridctl.model.fleet import join_names
@@ -24,6 +25,7 @@ TRIES = 3
 class _Ask:
     """The lease on one node. Its fence stays while the node is in use: calls in flight carry it."""
 
+    clock: Clock
     url: str
     fence: int
     reply: LeaseReply | AgentError | None = None
@@ -31,7 +33,7 @@ class _Ask:
 
     @property
     def granted(self) -> bool:
-        return time.monotonic() < self.until_s
+        return self.clock.monotonic_s() < self.until_s
 
     @property
     def denial(self) -> LeaseReply | None:
@@ -50,7 +52,9 @@ class FleetLease:
         holder: str,
         urls: Callable[[], Mapping[str, str]],
         on_lost: Callable[[str, str], None],
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        self._clock = clock
         self._agents = agents
         self._urls = urls
         self._on_lost = on_lost
@@ -95,7 +99,7 @@ class FleetLease:
         scope, forgotten = scope or Scope.of_job(self._urls()), self._forgotten
         async with self._lock:
             self.fence = max(self.fence, highest_seen)
-            sent_s, self._taking = time.monotonic(), set(scope.nodes)
+            sent_s, self._taking = self._clock.monotonic_s(), set(scope.nodes)
             try:
                 await self._acquire(scope.nodes, forgotten)
                 self._check_uncontested(scope.nodes)
@@ -173,7 +177,7 @@ class FleetLease:
                 break
             self.confirm()
             self.fence += 1
-            self._asks |= {node: _Ask(urls[node], self.fence) for node in wanted - in_use}
+            self._asks |= {node: _Ask(self._clock, urls[node], self.fence) for node in wanted - in_use}
             asks = {node: self._asks[node] for node in wanted}
             await self._request(asks.values(), TTL_S)
             behind = {
@@ -214,8 +218,8 @@ class FleetLease:
         try:
             while True:
                 # Counted from the last request: a silent node must not make the others' leases run out.
-                await asyncio.sleep(sent_s + TTL_S / 3 - time.monotonic())
-                sent_s = time.monotonic()
+                await asyncio.sleep(sent_s + TTL_S / 3 - self._clock.monotonic_s())
+                sent_s = self._clock.monotonic_s()
                 await self._request(self._asks.values(), TTL_S)
                 await self._check_renewed()
         except Refused as error:
@@ -249,7 +253,10 @@ class FleetLease:
 
     async def _request(self, asks: Iterable[_Ask], ttl_s: float) -> None:
         async def request(ask: _Ask) -> None:
-            sent_s, wanted = time.monotonic(), LeaseRequest(holder=self.holder, fence=ask.fence, ttl_s=ttl_s)
+            sent_s, wanted = (
+                self._clock.monotonic_s(),
+                LeaseRequest(holder=self.holder, fence=ask.fence, ttl_s=ttl_s),
+            )
             try:
                 async with asyncio.timeout(self.patience_s(ask.url)):
                     ask.reply = await self._agents.lease(ask.url, wanted)

@@ -2,8 +2,7 @@
 
 import asyncio
 import contextlib
-import secrets
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
 from gridagent.wire import OpRequest, OpStatus, plain
@@ -26,7 +25,16 @@ _DEADLINE_S = 10.0
 class Operations:
     """Each carries this controller's fence."""
 
-    def __init__(self, agents: Agents, lease: FleetLease, poll: Poll, role: Role, checks: Checks) -> None:
+    def __init__(
+        self,
+        agents: Agents,
+        lease: FleetLease,
+        poll: Poll,
+        role: Role,
+        checks: Checks,
+        new_id: Callable[[str, int], str],
+    ) -> None:
+        self.new_id = new_id  #: as in `JournalState`
         self._agents, self._lease, self._poll, self._role, self.checks = agents, lease, poll, role, checks
 
     async def take_lease(self, user: str, scope: Scope | None = None) -> None:
@@ -45,7 +53,7 @@ class Operations:
 
     async def run(self, call: Call, who: str, run: str = "", name: str = "") -> Any:
         """Run one operation and return its value. Raises `Refused`; `step-failed` if it ran and failed."""
-        name = name or f"c-{secrets.token_hex(8)}"
+        name = name or self.new_id("c", 8)
         request = OpRequest(
             name,
             run or name,
@@ -77,13 +85,13 @@ class Operations:
 
     async def run_leased(self, call: Call, who: str, name: str = "") -> Any:
         """Like `run`, under the lease. Reusing a `name` only returns the earlier result."""
-        user = f"o-{secrets.token_hex(8)}"
+        user = self.new_id("o", 8)
         async with self.leased(user, [call.node]):
             return await self.run(call, who, name=name or user)
 
     async def query(self, url: str, kind: str, args: dict[str, Any], deadline_s: float) -> OpStatus:
         """Run a read-only operation."""
-        name = f"look-{secrets.token_hex(8)}"
+        name = self.new_id("look", 8)
         request = OpRequest(
             id=name,
             run=name,

@@ -5,9 +5,9 @@ This only saves time: an agent that was not introduced to a peer connects on dem
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Mapping
 
+from gridagent.job.ports import Clock
 from gridagent.wire import INTRODUCED_S
 from gridctl.common.tasks import cancel_all
 from gridctl.model.fleet import Node
@@ -21,14 +21,15 @@ RESEND_S = INTRODUCED_S / 3
 class Preconnector:
     """Sends agents the peers to connect to. Sends nothing in a fleet without standbys."""
 
-    def __init__(self, agents: Agents) -> None:
+    def __init__(self, agents: Agents, clock: Clock) -> None:
+        self._clock = clock
         self._agents = agents
         self._sent: dict[str, tuple[dict[str, str], float]] = {}  #: node -> peers sent, and when
         self._tasks: set[asyncio.Task[None]] = set()
 
     def tick(self, nodes: Mapping[str, Node]) -> None:
         """Send each node its peers if they changed or were last sent `RESEND_S` ago. Does not wait."""
-        now_s, before, self._sent = time.monotonic(), self._sent, {}
+        now_s, before, self._sent = self._clock.monotonic_s(), self._sent, {}
         for name, others in callees(nodes).items():
             urls = {other: nodes[other].url for other in others if nodes[other].reachable}
             if name in before and before[name][0] == urls and now_s - before[name][1] < RESEND_S:

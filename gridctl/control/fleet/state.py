@@ -15,6 +15,7 @@ from gridctl.control.fleet.lease import FleetLease
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.poller import Poll
 from gridctl.control.fleet.polling.step_cache import StepLog
+from gridctl.control.fleet.ports import SYSTEM_PORTS, Ports
 from gridctl.control.fleet.role import Role
 from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.control.fleet.trust.attestor import Attestor
@@ -52,28 +53,31 @@ class FleetState(KnownFleet):
         on_lease_lost: Callable[[str, str], None],
         role: Role | None = None,
         journal: Writer | None = None,
+        ports: Ports = SYSTEM_PORTS,
     ) -> None:
+        self.clock = ports.clock
         self.home = home
         self.role = role or Role()
         self.files = HomeFiles(home, has_nodes=not (read_only and home.job))  # an ended job's are gone
         tenants = load_tenants(home)
         self.tls_identity = TlsIdentity(home.trust)
-        self.agents = GuardedAgents(
-            self.role, self.tls_identity.context, self._check_peer, self.tls_identity.certificate_problem
+        transport = ports.transport(
+            self.tls_identity.context, self._check_peer, self.tls_identity.certificate_problem
         )
-        holder = holder_name(home)
-        self.state = JournalState(home, holder, journal)
+        self.agents = GuardedAgents(self.role, transport)
+        holder = holder_name(home, ports.token_hex)
+        self.state = JournalState(home, holder, journal, clock=self.clock, token_hex=ports.token_hex)
         self.checks = Checks(self.files, self.state, self.role, self.tls_identity, read_only=read_only)
-        self.lease = FleetLease(self.agents, holder, lambda: self.files.urls, on_lease_lost)
+        self.lease = FleetLease(self.agents, holder, lambda: self.files.urls, on_lease_lost, self.clock)
         self.lease.confirm = self.role.check_leads
         self.lease.lost_nodes = self.role.lost_nodes
         self.steps = StepLog()
         self.devices = DeviceLog()
         self.paths = PathLog()
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
-        self.poll = Poll(self.agents, self.kubernetes)
+        self.poll = Poll(self.agents, self.kubernetes, self.clock, ports.lag_tick_s)
         self.poll.patience_s = self.lease.patience_s = self._patience_s
-        self.ops = Operations(self.agents, self.lease, self.poll, self.role, self.checks)
+        self.ops = Operations(self.agents, self.lease, self.poll, self.role, self.checks, self.state.new_id)
         self.catalogs = Catalogs(self.agents, self.poll, self.state)
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
         self.tenancy.define(tenants, self.policy)

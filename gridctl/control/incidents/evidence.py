@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import secrets
 from pathlib import Path
 
 import msgspec
@@ -34,7 +33,7 @@ async def collect(fleet: FleetState, evidence_request: EvidenceRequest) -> Colle
         raise Refused("unknown-node", f"{what} not a node of this fleet; `gridctl nodes` lists them")
     about = incident or fleet.state.incidents.open_on(node)
     known = [found["id"] for found in incident.evidence if found["node"] == node] if incident else []
-    for name in (*known[-1:], f"ev-{secrets.token_hex(6)}"):
+    for name in (*known[-1:], fleet.state.new_id("ev", 6)):
         try:
             return await _collect_once(fleet, evidence_request, node, name, about.id if about else "")
         except Refused as refused:

@@ -2,8 +2,6 @@
 
 import asyncio
 import logging
-import secrets
-import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -69,7 +67,7 @@ class JobDeaths:
     async def tick(self) -> None:
         """Start to judge the jobs that have ended. Raises `Refused` if the journal cannot be written."""
         nodes = self._fleet.nodes.values()
-        now_s = time.monotonic()
+        now_s = self._fleet.clock.monotonic_s()
         new = [ending for ending in self._endings() if not self._state.job_ends.is_known(ending)]
         launched = launches(nodes) if new else {}
         new = [ending for ending in new if ending.job not in launched]  # its runners may start it again
@@ -126,7 +124,7 @@ class JobDeaths:
                 has_died_before = bool(self._incidents(ending.job, (JOB_DIED,)))
                 incident = self._report(ending, resume, in_slurm)
                 if why is None and not has_died_before:
-                    self._unconfirmed[incident] = (ending, time.monotonic() + RETRY_S)
+                    self._unconfirmed[incident] = (ending, self._fleet.clock.monotonic_s() + RETRY_S)
                 else:  # the incident now holds a death that no answer would explain
                     self._unconfirmed.pop(incident, None)
         except Exception as error:
@@ -141,7 +139,7 @@ class JobDeaths:
         """Close the incident of a death if it turns out that the Job was deleted or suspended."""
         why = await self._why_stopped_in_kubernetes(ending)
         if why is None:
-            self._unconfirmed[incident] = (ending, time.monotonic() + RETRY_S)
+            self._unconfirmed[incident] = (ending, self._fleet.clock.monotonic_s() + RETRY_S)
             return
         with skip_if_refused(f"closing incident {incident}", repeats=True):
             if why and not self._state.incident(incident).reopened_by:
@@ -158,7 +156,7 @@ class JobDeaths:
 
     def _why_wanted(self, ending: Ending, in_slurm: str) -> str:
         """Return why the end is no death, or ""."""
-        if self._state.job_ends.predates_journal(ending, time.time()):
+        if self._state.job_ends.predates_journal(ending, self._fleet.clock.unix_s()):
             return "that was over a day before this journal began"
         if who := self._state.job_ends.ordered_by(ending):
             return f"{who} ended it with `gridctl slurm`"
@@ -191,7 +189,7 @@ class JobDeaths:
         causes = {incident.part_of for incident in earlier}
         others = [*earlier[1:], *(i for i in self._state.incidents.open() if i.id in causes)]
         others += self._incidents(ending.job, (SILENT_HANG,))  # left open, it would hide the next run's hang
-        name = first.id if first else f"i-{secrets.token_hex(4)}"
+        name = first.id if first else self._state.new_id("i")
         opening = IncidentRecord(incident=name, state="open", kind=JOB_DIED, title=death_report.title(ending))
         node = first.node if first else ""
         follows = fault.id if fault else None
@@ -266,8 +264,10 @@ class JobDeaths:
         """Wait for the checkpoints that the script reported: a controller that has just started lags."""
         nodes = (self._fleet.nodes.get(name) for name in {ended.node for ended in ending.exits})
         seqs = {node.name: node.status.stream_seq for node in nodes if node and node.status}
-        until_s = time.monotonic() + LOOKUP_S
-        while time.monotonic() < until_s and any(self._followed.get(n, 0) < seq for n, seq in seqs.items()):
+        until_s = self._fleet.clock.monotonic_s() + LOOKUP_S
+        while self._fleet.clock.monotonic_s() < until_s and any(
+            self._followed.get(n, 0) < seq for n, seq in seqs.items()
+        ):
             await asyncio.sleep(_STREAM_POLL_S)
 
 
@@ -279,7 +279,7 @@ async def _ask_kubernetes(fleet: FleetState, ending: Ending) -> str:
     first answer after the exits settles it. A later deletion is only a cleanup.
     """
     was_signalled = any(ended.of.how == "stopped" for ended in ending.exits)
-    is_recent = time.time() - ending.ended_unix_s <= FOLLOWS_S
+    is_recent = fleet.clock.unix_s() - ending.ended_unix_s <= FOLLOWS_S
     if not (was_signalled and is_recent):
         return ""
     known = _kubernetes_job(fleet, ending)
@@ -307,7 +307,9 @@ def _kubernetes_job(fleet: FleetState, ending: Ending) -> Allocation | None:
 def _was_moving(state: JournalState, ending: Ending) -> bool:
     """Return whether a run was moving ranks to spares after the first exit: the job had survived that."""
     first_unix_s = ending.exits[0].of.t_unix_s
-    runs = (state.run(name) for incident in state.incidents.recent(time.time()) for name in incident.runs)
+    runs = (
+        state.run(name) for incident in state.incidents.recent(state.clock.unix_s()) for name in incident.runs
+    )
     moves = (run for run in runs if run.job == ending.job and run.targets and not run.gives_way)
     return any(not run.ended_unix_s or run.ended_unix_s >= first_unix_s for run in moves)
 

@@ -1,8 +1,6 @@
 """Consume the nodes' records: cache steps, journal handover phases, and run detection on the rest."""
 
 import asyncio
-import secrets
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
@@ -10,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.job.ports import Clock
 from gridagent.wire import NodeStatus, StreamRecord, uid_in
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
@@ -110,13 +109,13 @@ class JobCache:
         return [self._jobs[name] for name in sorted(self._jobs)]
 
 
-def steady_clock() -> Callable[[], float]:
+def steady_clock(clock: Clock) -> Callable[[], float]:
     """Return a clock that starts at the current wall time and then advances monotonically.
 
     Silence is measured with it, so setting the system clock neither fakes nor hides a silent node.
     """
-    offset_s = time.time() - time.monotonic()
-    return lambda: offset_s + time.monotonic()
+    offset_s = clock.unix_s() - clock.monotonic_s()
+    return lambda: offset_s + clock.monotonic_s()
 
 
 def watched_node(node: Node, switches: tuple[str, ...] = ()) -> WatchedNode:
@@ -146,6 +145,7 @@ class IncidentMonitor:
         policy: DetectPolicy | None = None,
     ) -> None:
         self._state = state
+        self._clock = state.clock
         self._steps = steps
         self._propose = propose
         policy = policy or builtin()
@@ -181,7 +181,7 @@ class IncidentMonitor:
         self.unread_s: Callable[[], float] = float
         #: Nodes whose records an earlier controller has judged; they only rebuild detection's state.
         self.rereading: set[str] = set()
-        self._now_unix_s = steady_clock()
+        self._now_unix_s = steady_clock(state.clock)
         self._ticked_unix_s = float("-inf")
         self._proposals: set[asyncio.Task[None]] = set()
         self._handovers: dict[str, tuple[str, str]] = {}  #: handover -> (incident, run)
@@ -279,7 +279,7 @@ class IncidentMonitor:
         if record.kind == "progress":
             self._steps.feed(record)
             if record.node not in self.rereading:
-                self.rank_spikes.feed(time.monotonic(), record.node, record.v)
+                self.rank_spikes.feed(self._clock.monotonic_s(), record.node, record.v)
         elif record.kind == "phase":
             self._phases.append(record)
         elif record.kind == "checkpoint":
@@ -299,7 +299,7 @@ class IncidentMonitor:
 
     def clear(self, node: str, cleared: Cleared) -> None:
         """End a finding of `report`. Raises `Refused` on a journal error."""
-        for output in self._watch.apply_finding(node, cleared, time.time()):
+        for output in self._watch.apply_finding(node, cleared, self._clock.unix_s()):
             self._handle_output(output)
 
     def standing(self, node: str) -> Standing:
@@ -320,7 +320,7 @@ class IncidentMonitor:
             self._handle_output(output)
             if output.rule == HANG_RULE:
                 self._hung.add(output.job)
-        for cause in self._grouper.finished(time.time()):
+        for cause in self._grouper.finished(self._clock.unix_s()):
             close_incident(self._state, cause.id, "all its members are closed")
         self._journal_phases()
 
@@ -486,11 +486,11 @@ class IncidentMonitor:
         """Open and return an incident for a decision or a finding of at least warning severity, else None."""
         if not opens_incident(output) or (output.kind in OF_SILENCE and self.is_vacated(output.node)):
             return None
-        new = new_incident(_new_id(), output)
+        new = new_incident(self._state.new_id("i"), output)
         relation = self._grouper.relation_of(new)
         record = _opening_record(new.id, output)
         if relation.like:
-            record.like, record.page_unix_s = relation.like, time.time() + relation.wait_s
+            record.like, record.page_unix_s = relation.like, self._clock.unix_s() + relation.wait_s
         self._state.write(record)
         if relation.shared:
             self._share(new, relation, output)
@@ -499,7 +499,7 @@ class IncidentMonitor:
     def _share(self, new: Incident, relation: Relation, output: Output) -> None:
         """Put `new` and its related incidents under a shared cause, which the first record opens."""
         joining, members = self._grouper.joining(new, relation)
-        name = relation.causes[0].id if relation.causes else _new_id()
+        name = relation.causes[0].id if relation.causes else self._state.new_id("i")
         kind = (relation.causes or members)[0].kind
         summary = self._grouper.describe(members)
         cause = IncidentRecord(incident=name, state="open", kind=kind, node="", job="", title=summary)
@@ -513,10 +513,6 @@ class IncidentMonitor:
         for other in relation.causes[1:]:
             merged = replace(cause, incident=other.id, state="closed", kind=other.kind, merged_into=name)
             self._state.write(replace(merged, title=f"it has the same cause as {name}"))
-
-
-def _new_id() -> str:
-    return f"i-{secrets.token_hex(4)}"
 
 
 def _opening_record(name: str, output: Output) -> IncidentRecord:

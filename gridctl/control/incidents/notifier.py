@@ -7,8 +7,6 @@ message is sent again. PagerDuty and Alertmanager deduplicate it by key; a chat 
 import asyncio
 import hashlib
 import logging
-import secrets
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Literal
 
@@ -141,7 +139,7 @@ class Notifier:
         self._was_read_only = why
         if why:
             return
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         if self._config.route:
             self._send_notices(now_unix_s)
         if self._fleet.policy.unattended and self._fleet.policy.digest.at:
@@ -195,7 +193,7 @@ class Notifier:
 
     def silence(self, request: SilenceRequest, within: Labels | None = None) -> Silence:
         """Silence what matches both the request and `within`, until the given time. Raises `Refused`."""
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         if unknown := sorted(set(request.match) - set(LABELS)):
             raise Refused(
                 "bad-request", f"unknown label {', '.join(unknown)}; choose from {', '.join(LABELS)}"
@@ -209,7 +207,7 @@ class Notifier:
                 "bad-request", f"a silence must end within the next {SILENCE_MAX_S / 86400:.0f} days"
             )
         silence = Silence(
-            id=f"s-{secrets.token_hex(4)}",
+            id=self._fleet.state.new_id("s"),
             match=request.match | (within or {}),
             until_unix_s=request.until_unix_s,
             who=request.who,
@@ -222,7 +220,7 @@ class Notifier:
     def unsilence(self, name: str, who: str, reason: str) -> Silence:
         """End a silence early. Raises `Refused`."""
         silence = self.history.silences.get(name)
-        if silence is None or silence.until_unix_s <= time.time():
+        if silence is None or silence.until_unix_s <= self._fleet.clock.unix_s():
             raise Refused(
                 "unknown-silence", f"there is no silence {name}: `gridctl notify status` lists them"
             )
@@ -233,7 +231,7 @@ class Notifier:
     def status(self) -> NotifyStatus:
         """Return the receivers, what each was notified of, undelivered notices and active silences."""
         self._reread()
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         return NotifyStatus(
             file=str(self._fleet.home.notify_file),
             error=self.config_error,
@@ -294,7 +292,7 @@ class Notifier:
             await self.receipts.keep(receipt)
 
     def _schedule_retry(self, notice: Notice, error: DeliveryError) -> None:
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         retry = self.retries.setdefault(notice.key, Retry(now_unix_s))
         first = retry.count == 0
         retry.count += 1
@@ -475,7 +473,7 @@ class Notifier:
         news = subject.news
         if HANDLED not in subject.labels:
             is_paged = incident.id in self.history.paged
-            news = news | urgent_news(incident, fix, stall, time.time(), is_paged=is_paged)
+            news = news | urgent_news(incident, fix, stall, self._fleet.clock.unix_s(), is_paged=is_paged)
         exit_unix_s = stall.exit_unix_s if stall else 0.0
         return msgspec.structs.replace(subject, fix=fix.line, exit_unix_s=exit_unix_s, news=news)
 

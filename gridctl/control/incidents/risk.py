@@ -5,7 +5,6 @@ poll, prices and limits from policy.toml.
 """
 
 import math
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import takewhile
@@ -110,7 +109,7 @@ class Assessor:
         return list(filter(None, [_hold_reason(self._fleet.nodes[node], job), *caps]))
 
     def _view(self) -> "_FleetView":
-        return _FleetView(self._fleet, self._monitor, time.time(), self.described_bytes)
+        return _FleetView(self._fleet, self._monitor, self._fleet.clock.unix_s(), self.described_bytes)
 
     def _update_choice(self, view: "_FleetView", incident: Incident) -> Choice:
         found = self._node_risk(view, incident.node, incident.job)

@@ -7,7 +7,6 @@ node for a faulty one. As in node-problem-detector, True is the bad state.
 
 import asyncio
 import math
-import time
 from collections import deque
 from collections.abc import Iterable
 from typing import Any
@@ -70,7 +69,7 @@ class NodeReporter:
                 raise
             except KubeRefused as error:  # an admission policy may protect just this node
                 refusal = error
-                self._written_s[name] = time.monotonic()
+                self._written_s[name] = self._fleet.clock.monotonic_s()
         for _ in range(min(len(self._unsent), _WRITES_MAX)):
             self._fleet.checks.may_act()
             self._unsent.rotate(-1)  # one that is always rejected must not hold up the others
@@ -82,7 +81,7 @@ class NodeReporter:
     def _due(self) -> list[str]:
         """Return the nodes to write to: changes before heartbeats, and the longest unwritten first."""
         due = []
-        now_s = time.monotonic()
+        now_s = self._fleet.clock.monotonic_s()
         for name, node in self._fleet.kubernetes.nodes.items():
             if wanted := self._wanted(node):
                 same = _has(node, wanted)
@@ -94,7 +93,7 @@ class NodeReporter:
     def _wanted(self, node: KubeNode) -> list[Condition]:
         fleet = self._fleet.config.fleet.name
         name = node.name
-        now_s = time.monotonic()
+        now_s = self._fleet.clock.monotonic_s()
         if (member := self._fleet.nodes.get(name)) is None:
             return conditions_of(fleet, None, "blind", []) if is_reported_by(fleet, node) else []
         verdict = self._monitor.verdict(name)
@@ -115,7 +114,7 @@ class NodeReporter:
         evidence = [found.why[0] for found in self._findings(name) if found.why]
         if not await reports.set_conditions(cluster.client, node, wanted):
             return
-        self._written_s[name] = time.monotonic()
+        self._written_s[name] = self._fleet.clock.monotonic_s()
         new = wanted[0]
         if not _has(node, wanted) and (evidence or FAULTY in node.conditions):
             text = "; ".join([new.message, *evidence])

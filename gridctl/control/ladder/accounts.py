@@ -1,7 +1,5 @@
 """Complete the record of each fault, and journal it for SQL."""
 
-import time
-
 import msgspec
 
 from gridagent.wire import StreamRecord
@@ -49,10 +47,10 @@ def note_report(fleet: KnownFleet, launch: Launch) -> None:
     """Follow a job's way back after a restart, by what its ranks have told their runners."""
     reports = launch.reports
     if stepped := next((report for report in reports if report.has_stepped), None):
-        _note_first_step(fleet, launch.job, stepped.first_step, time.time(), attempt=launch.attempt)
-        _note_regained(fleet, launch.job, stepped.step, time.time(), 0.0, attempt=launch.attempt)
+        _note_first_step(fleet, launch.job, stepped.first_step, fleet.clock.unix_s(), attempt=launch.attempt)
+        _note_regained(fleet, launch.job, stepped.step, fleet.clock.unix_s(), 0.0, attempt=launch.attempt)
     elif any(report.has_trained and not report.framework for report in reports):
-        _note_first_step(fleet, launch.job, None, time.time(), attempt=launch.attempt)
+        _note_first_step(fleet, launch.job, None, fleet.clock.unix_s(), attempt=launch.attempt)
     has_begun_again = any(report.has_begun_again and not report.needs_person for report in reports)
     if has_begun_again or (stepped and not stepped.first_step and _has_left_checkpoints(fleet, launch)):
         _note_begun_again(fleet, launch)
@@ -129,7 +127,7 @@ def _write_as_first_seen(fleet: KnownFleet, recovery: Recovery, note: Note) -> N
 
 def _note_begun_again(fleet: KnownFleet, launch: Launch) -> None:
     if fleet.home.job and not launch.attempt:
-        job_losses.record_fresh_start(fleet.home.job, time.time())
+        job_losses.record_fresh_start(fleet.home.job, fleet.clock.unix_s())
     key = ("began-again", launch.id, str(launch.attempt))
     last = next(reversed(fleet.state.incidents.handling.by_job.get(launch.job, ())), None)
     if key in fleet.state.journaled_keys or not (last and last.fault and last.fault.launch == launch.id):
@@ -173,7 +171,7 @@ def journal_recoveries(fleet: KnownFleet) -> None:
     with skip_if_refused("journaling the record of a fault", repeats=True):
         for key, recovery in list(unjournaled.items()):
             changed_unix_s = max(recovery.headway_unix_s + recovery.startup_s, recovery.regained_unix_s)
-            if time.time() - changed_unix_s < _OWED_S:
+            if fleet.clock.unix_s() - changed_unix_s < _OWED_S:
                 fleet.state.write_once(_note_of(fleet.state.fault_record(recovery), recovery.tenant))
             del unjournaled[key]
 

@@ -1,6 +1,5 @@
 """Find out by experiment whether a job fails because of a node, of gridctl, or of its script."""
 
-import time
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -70,7 +69,7 @@ class Blame:
     def soundness(self, observed: JobObservation) -> str:
         """Return what is known of the job's nodes, for the page that blames its script."""
         known = self._state.maintenance.tests
-        since_unix_s = observed.launch.launched_unix_s if observed.launch else time.time()
+        since_unix_s = observed.launch.launched_unix_s if observed.launch else self._fleet.clock.unix_s()
         results = [known.get(runner.node.name) for runner in observed.holders.values()]
         if results and all(one and one.verdict == PASSED and one.t_unix_s > since_unix_s for one in results):
             return "its nodes have passed their test"

@@ -1,7 +1,6 @@
 """Follow the end of a job's allocation or launcher: end its ranks wherever they run, and clean up."""
 
 import asyncio
-import time
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -100,12 +99,12 @@ class Cancel:
 
     async def _stop(self, job: Job, end: End) -> None:
         if new := [rank for rank in lifetimes.live(job) if rank.session not in self._ordered_s]:
-            self._ordered_s |= dict.fromkeys((rank.session for rank in new), time.monotonic())
+            self._ordered_s |= dict.fromkeys((rank.session for rank in new), self._fleet.clock.monotonic_s())
             await self._ops.preempt(new, Preempt("stop", end.why))
 
     def _is_overdue(self, job: Job) -> bool:
         """Return whether no rank that is left will write a checkpoint any more."""
-        now_s = time.monotonic()
+        now_s = self._fleet.clock.monotonic_s()
         ranks = lifetimes.live(job)
         if job.state == "training" and all(rank.protection.stops for rank in ranks):
             return now_s - min(self._ordered_s.values()) > _STOP_S

@@ -1,7 +1,6 @@
 """Correct when a job has stopped training, if none of its ranks could be seen."""
 
 import asyncio
-import time
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -28,4 +27,4 @@ async def date_by_checkpoint(fleet: KnownFleet, job: str, fault: Fault, observed
     if saved is None or saved.step <= fault.steps_done or saved.t_unix_s <= fault.since_unix_s:
         return fault
     # Nobody knows how many more steps it has made.
-    return replace(fault, since_unix_s=min(saved.t_unix_s, time.time()), steps_done=0)
+    return replace(fault, since_unix_s=min(saved.t_unix_s, fleet.clock.unix_s()), steps_done=0)

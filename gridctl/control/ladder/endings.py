@@ -1,7 +1,6 @@
 """End a job's processes, so that its launcher or scheduler learns how it went."""
 
 import asyncio
-import secrets
 
 from msgspec.structs import replace
 
@@ -50,7 +49,7 @@ async def end_job(
                 to_node(observed.nodes[rank.node], kind, job, {**args, "session": rank.session}, 15.0)
             )
     ops.checks.may_start(job)
-    user = f"o-{secrets.token_hex(8)}"
+    user = ops.new_id("o", 8)
     refusals: list[Refused] = []
 
     async def send(call: Call) -> None:

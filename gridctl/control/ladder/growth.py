@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import math
-import time
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -134,11 +133,15 @@ class Growth:
     def _consider(self, job: Job, observed: JobObservation) -> None:
         """Track the free nodes, and begin to grow the job if that is due."""
         watch = self._watches.setdefault(job.name, _Watch())
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         room = self._room(job, observed)
         watch.free_since_unix_s = {name: watch.free_since_unix_s.get(name, now_unix_s) for name in room}
         watch.tests = Counter({name: watch.tests[name] for name in room})
-        if job.name in self._tasks or time.monotonic() < watch.retry_s or not self._may_grow(job, observed):
+        if (
+            job.name in self._tasks
+            or self._fleet.clock.monotonic_s() < watch.retry_s
+            or not self._may_grow(job, observed)
+        ):
             return
         losses = self._fleet.state.recoveries.losses(job.name, now_unix_s - _LATELY_S)
         free = {
@@ -203,7 +206,7 @@ class Growth:
         for spare in spares(fleet.nodes.values()):
             if spare.state == "parked" and spare.seat.slot_of in owners:
                 room[spare.node].append(spare.gpus)
-        since_unix_s = launch.launched_unix_s if launch else time.time() - _LATELY_S
+        since_unix_s = launch.launched_unix_s if launch else fleet.clock.unix_s() - _LATELY_S
         tested = fleet.state.maintenance
         bad = shunned_nodes(fleet, self._monitor, set(room))
         bad |= tested.failed_since(since_unix_s) | tested.slow_since(since_unix_s)
@@ -221,7 +224,9 @@ class Growth:
                 await self._apply(job, gpus.keys())
                 watch.refusals = 0
         except GridctlError as error:
-            watch.retry_s = time.monotonic() + min(_RETRY_S_MAX, _RETRY_S * 2 ** min(watch.refusals, 10))
+            watch.retry_s = self._fleet.clock.monotonic_s() + min(
+                _RETRY_S_MAX, _RETRY_S * 2 ** min(watch.refusals, 10)
+            )
             watch.refusals += 1
             self._note_refusal(job, watch, error)
 
@@ -259,7 +264,7 @@ class Growth:
         """Grow onto these nodes and no others. Raises `Refused`."""
         fleet = self._fleet
         fleet.checks.may_start(job)
-        if fleet.state.recoveries.growth_undone_unix_s.get(job, 0.0) > time.time() - _LATELY_S:
+        if fleet.state.recoveries.growth_undone_unix_s.get(job, 0.0) > fleet.clock.unix_s() - _LATELY_S:
             raise Refused(
                 "not-now", f"it has failed at a larger size today; `gridctl grow {job}` tries again"
             )
@@ -284,7 +289,7 @@ class Growth:
         count = 0
         for run in state.runs_of(job):
             is_failed_growth = run.plan.requested_runbook == GROW and run.state != "done"
-            is_recent = run.started_unix_s > time.time() - _LATELY_S
+            is_recent = run.started_unix_s > self._fleet.clock.unix_s() - _LATELY_S
             if is_failed_growth and is_recent and state.run(run.id).who == POLICY:
                 count += _FAILURES_MAX if run.id in state.operator_runs else 1
         return count

@@ -1,7 +1,6 @@
 """Take one job down the ladder until it trains again, or no rung is left."""
 
 import asyncio
-import time
 
 from msgspec.structs import replace
 
@@ -168,7 +167,7 @@ class JobRecovery:
         await self._observer.refresh(self._job)
         observed = self._observer.of(self._job)
         if self._follow_resumed(observed):
-            return observed.is_stalled or time.time() - self._resumed_unix_s < _EAGER_S
+            return observed.is_stalled or self._fleet.clock.unix_s() - self._resumed_unix_s < _EAGER_S
         recovery = self._state.recoveries.open.get(self._job)
         fault = faults.find(observed, self._fleet.policy.hangs, early=True)
         if fault is None:
@@ -216,7 +215,7 @@ class JobRecovery:
             return False
         count = typos.ranks_with_typo(observed)
         if count < launch.world_size:
-            return count > 0 and time.time() - recovery.began_unix_s < typos.WAIT_S
+            return count > 0 and self._fleet.clock.unix_s() - recovery.began_unix_s < typos.WAIT_S
         self._fleet.checks.may_start(self._job)
         lines = [fault.text, "all ranks have met this mistake before their first step"]
         lines.append("its ranks are ended; no node is blamed. Correct the script, and start it again")
@@ -251,7 +250,7 @@ class JobRecovery:
         if ruling is None or ruling.acts:
             return False
         if not recovery.has_waited:
-            text = countdown(hang, time.time(), is_armed=armed)
+            text = countdown(hang, self._fleet.clock.unix_s(), is_armed=armed)
             journal_ruling(self._state, self._job, ruling, str(recovery.began_unix_s), recovery.incident)
             self._note_wait(recovery, text)
             text += f"; `gridctl fix {self._job}` restarts it now"
@@ -304,7 +303,7 @@ class JobRecovery:
     ) -> bool:
         """End the job, wait, or take the next rung. Returns whether there may be more to do."""
         first = self._as_known_now(recovery, fault, observed)
-        waited_s = time.time() - recovery.began_unix_s
+        waited_s = self._fleet.clock.unix_s() - recovery.began_unix_s
         is_faulty = bool(first.node) and self._monitor.verdict(first.node) == "faulty"
         if armed and not is_faulty and await self._blame.test_if_due(recovery, first, observed):
             return True
@@ -384,12 +383,12 @@ class JobRecovery:
         if run.state == "running" and not only_waits:
             self._faulty_since_s = 0.0
             return
-        self._faulty_since_s = self._faulty_since_s or time.monotonic()
+        self._faulty_since_s = self._faulty_since_s or self._fleet.clock.monotonic_s()
         # An interrupted run is resumed once its nodes answer, and a person may be looking at a held one.
         patience_s = {"running": _RETRY_S, "interrupted": _PASSING_S}.get(run.state, 0.0)
         if run.state != "running" and run.who != POLICY:
             patience_s += _LAST_CHANCE_S
-        if time.monotonic() - self._faulty_since_s >= patience_s:
+        if self._fleet.clock.monotonic_s() - self._faulty_since_s >= patience_s:
             self._fleet.checks.may_start(self._job)
             await self._runs.discard(name, f"{self._job} must be recovered first: {fault.text}")
             self._faulty_since_s = 0.0
@@ -483,7 +482,7 @@ class JobRecovery:
         if (
             observed.launch is None
             or faults.may_go_on_live(observed)
-            or self._state.open_plan(recovery.incident, time.time())
+            or self._state.open_plan(recovery.incident, self._fleet.clock.unix_s())
         ):
             return
         request = Request(runbook=RESTART, job=self._job, incident=recovery.incident, who=PROPOSER)
@@ -515,7 +514,7 @@ class JobRecovery:
     async def _next_rung(self, recovery: LadderRecovery, fault: Fault, observed: JobObservation) -> bool:
         self._fleet.checks.may_start(self._job)
         if why := self._holds_node(fault):  # the ranks may well go on once the network is back
-            held_s = time.time() - recovery.began_unix_s
+            held_s = self._fleet.clock.unix_s() - recovery.began_unix_s
             if self._fleet.home.job and held_s > _HELD_S_MAX:
                 self._requeue(recovery, f"{fault.node} is not replaced ({why})", NO_RUNG)
             elif not recovery.gave_up and held_s > _LAST_CHANCE_S:
@@ -529,18 +528,22 @@ class JobRecovery:
             await asyncio.sleep(_RETRY_S)
             return True
         may_go_on_live = not recovery.lowering and any(rank.state == "standing" for rank in observed.ranks)
-        if self._loss and not (may_go_on_live and time.time() < recovery.began_unix_s + _LAST_CHANCE_S):
+        if self._loss and not (
+            may_go_on_live and self._fleet.clock.unix_s() < recovery.began_unix_s + _LAST_CHANCE_S
+        ):
             self._leave_to_person(recovery.fault, self._loss)
             return True
         if not recovery.deadline_unix_s:
             text = (
                 f"no rung is possible now; unless one is within {_LAST_CHANCE_S:.0f} s, the job is given up"
             )
-            records.note(self._state, self._job, "stuck", text, due_unix_s=time.time() + _LAST_CHANCE_S)
+            records.note(
+                self._state, self._job, "stuck", text, due_unix_s=self._fleet.clock.unix_s() + _LAST_CHANCE_S
+            )
             # Print the deadline in the job's log, which so far names only the ranks' own, longer wait.
             waiting = [rank for rank in observed.ranks if rank.state == "standing"]
             await self._ops.preempt(waiting[:1], Preempt("warn", text))
-        if (left_s := recovery.deadline_unix_s - time.time()) > 0:
+        if (left_s := recovery.deadline_unix_s - self._fleet.clock.unix_s()) > 0:
             await asyncio.sleep(min(_RETRY_S, left_s))
         else:
             self._requeue(recovery, "no rung is left", NO_RUNG)
@@ -571,8 +574,8 @@ class JobRecovery:
                     raise
                 self._note_refusal(recovery, method, error)
                 self._loss = error.text if error.code == GIVES_UP_TRAINING else self._loss
-                since_s = self._refused_s.setdefault(method, time.monotonic())
-                refused_s = time.monotonic() - since_s
+                since_s = self._refused_s.setdefault(method, self._fleet.clock.monotonic_s())
+                refused_s = self._fleet.clock.monotonic_s() - since_s
                 if not _may_pass(error, observed) or refused_s > _PASSING_S:
                     continue
                 await asyncio.sleep(_BACK_OFF_SHARE * refused_s)

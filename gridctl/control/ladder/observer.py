@@ -1,6 +1,5 @@
 """Gather what is known about a job, for `detect/job/faults.py` and `runbook/fixes.py`."""
 
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
@@ -31,7 +30,7 @@ class JobObserver:
     def __init__(self, fleet: KnownFleet, monitor: IncidentMonitor) -> None:
         self._fleet = fleet
         self._monitor = monitor
-        self._began_unix_s = time.time()
+        self._began_unix_s = fleet.clock.unix_s()
 
     def all(self) -> Iterator[tuple[str, JobObservation]]:
         """Yield each job that has a runner or an active rank."""
@@ -73,7 +72,7 @@ class JobObserver:
             job=job,
             launch=launch,
             nodes=fleet.nodes,
-            now_unix_s=time.time(),
+            now_unix_s=fleet.clock.unix_s(),
             down=down,
             lost_unseen=self._lost_unseen(launch.job, down, without_ranks) if launch else (),
             lost_without_ranks=without_ranks,
@@ -120,7 +119,9 @@ class JobObserver:
             used, power, limit = (
                 number(sample.values.get(n)) for n in ("util_pct", "power_w", "power_limit_w")
             )
-            if (used or 0.0) >= _USED_PCT and time.time() - runner.local(sample.t_unix_s) < _SAMPLE_AGE_MAX_S:
+            if (used or 0.0) >= _USED_PCT and self._fleet.clock.unix_s() - runner.local(
+                sample.t_unix_s
+            ) < _SAMPLE_AGE_MAX_S:
                 states.add("working" if power and limit and power >= _WORKING_POWER_SHARE * limit else "used")
         return max(states, default="")
 
@@ -140,10 +141,10 @@ class FixInputsCache:
 
     def now(self, owns: Callable[[str], bool] | None = None) -> FixInputs:
         """Return those of the fleet, or of a tenant: `owns` then says whether a job is that tenant's."""
-        if self._last is None or time.monotonic() >= self._due_s:
-            began_s = time.monotonic()
+        if self._last is None or self._fleet.clock.monotonic_s() >= self._due_s:
+            began_s = self._fleet.clock.monotonic_s()
             self._last = self._gather()
-            self._due_s = began_s + (time.monotonic() - began_s) / _SHARE
+            self._due_s = began_s + (self._fleet.clock.monotonic_s() - began_s) / _SHARE
         return replace(self._last, owns=owns) if owns else self._last
 
     def _gather(self) -> FixInputs:

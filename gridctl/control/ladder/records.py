@@ -1,7 +1,5 @@
 """Journal a recovery and its incident. Every function that writes raises `Refused` on a journal error."""
 
-import secrets
-import time
 from typing import Any
 
 import msgspec
@@ -31,7 +29,7 @@ def begin(state: JournalState, job: str, fault: Fault) -> None:
         incident = min(stalls, key=lambda found: found.node != fault.node).id
     else:
         hangs = (i.id for i in own if i.kind == SILENT_HANG and i.opened_unix_s >= fault.since_unix_s)
-        incident = next(hangs, f"i-{secrets.token_hex(4)}")
+        incident = next(hangs, state.new_id("i"))
         kind = _KINDS.get(fault.kind, ladder.JOB_FAILED)
         node = fault.node if fault.kind == "lost" else ""
         open_incident(state, incident, kind, node, job, f"{job} is stalled: {fault.text}")
@@ -113,7 +111,7 @@ def blame(state: JournalState, job: str, node: str, why: str) -> None:
     key = ["crashes", job, node, state.recoveries.open[job].fault.since_unix_s]
     if tuple(key) not in state.journaled_keys:
         decision = Decision(
-            t_unix_s=time.time(),
+            t_unix_s=state.clock.unix_s(),
             node=node,
             device="node",
             kind=REPEATED_CRASHES,
@@ -131,7 +129,7 @@ def _find(
     state: JournalState, incident: str, kind: str, node: str, job: str, why: list[str], rule: str = _RULE
 ) -> None:
     found = Finding(
-        t_unix_s=time.time(),
+        t_unix_s=state.clock.unix_s(),
         node=node,
         device="node",
         kind=kind,
@@ -153,6 +151,6 @@ def _note(state: JournalState, incident: str, job: str, node: str, text: str, ev
 def note_silence_cut_short(state: JournalState, job: str) -> None:
     """Journal the cost of a silence during which the job was stopped. It may have been no hang."""
     recovery = state.recoveries.open[job]
-    lost_s = round(max(0.0, time.time() - recovery.fault.since_unix_s), 1)
+    lost_s = round(max(0.0, state.clock.unix_s() - recovery.fault.since_unix_s), 1)
     text = f"{CUT_SHORT}: {recovery.fault.text}"
     state.write(Note(incident=recovery.incident, job=job, text=text, slowed_lost_s=lost_s))

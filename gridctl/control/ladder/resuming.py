@@ -1,6 +1,5 @@
 """Follow a job from the end of a recovery's run until it makes progress. Only then is it recovered."""
 
-import time
 
 from gridagent.job.evidence import rule
 from gridagent.wire.levels import RESTART
@@ -190,7 +189,7 @@ def page_if_overdue(state: JournalState, job: str, stirred_unix_s: float) -> Non
     due_unix_s = recovery.progress_due_unix_s
     if stirred_unix_s > due_unix_s - _FIRST_STEPS_S:
         due_unix_s += _FIRST_STEPS_S
-    if recovery.resumed and time.time() > due_unix_s:
+    if recovery.resumed and state.clock.unix_s() > due_unix_s:
         waited = units.duration(recovery.progress_due_unix_s - recovery.resumed_unix_s)
         text = f"operator needed: {job} has shown no progress in the {waited} since its ranks were started"
         key = ["overdue", recovery.resumed.run]

@@ -1,13 +1,13 @@
 """The rungs of the ladder. Each returns a plan to apply, or raises `Refused`."""
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 
 from msgspec.structs import replace
 
+from gridagent.job.ports import Clock
 from gridagent.wire import VARIABLES_LOST
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.operations import Operations
@@ -173,22 +173,26 @@ class Rungs:
         return await self._runs.plan(request, poll_only=self._observer.nodes_of(self._job, with_spares=True))
 
     async def _wait_for_stall(self) -> None:
-        began_s = time.monotonic()
+        began_s = self._poll.clock.monotonic_s()
         while (job := self._observer.of(self._job).job) and job.state != "standing":
             step_s = max(rank.step_s_median for rank in job.ranks)
             running = [rank for rank in job.ranks if rank.state == "training"]
             is_stuck = any(rank.stopped_unix_s for rank in running) or job.sessionless
-            if not running or is_stuck or time.monotonic() - began_s > max(_STALL_S, _STALL_STEPS * step_s):
+            if (
+                not running
+                or is_stuck
+                or self._poll.clock.monotonic_s() - began_s > max(_STALL_S, _STALL_STEPS * step_s)
+            ):
                 raise Refused("rank-silent", "not all other ranks wait in the aborted step")
-            await _pause(began_s)
+            await _pause(self._poll.clock, began_s)
             await self._observer.refresh(self._job)
 
     async def _park_in_place(self) -> None:
         """Park a spare on the GPU of each dead rank, and wait for it. Failing that, plans use the pool."""
-        began_s = time.monotonic()
+        began_s = self._poll.clock.monotonic_s()
         is_asked = False
         asked: set[str] = set()
-        while (waited_s := time.monotonic() - began_s) < _PARK_S:
+        while (waited_s := self._poll.clock.monotonic_s() - began_s) < _PARK_S:
             observed = self._observer.of(self._job)
             lacking = _without_spare(self._job, observed)
             runners = {rank: r for rank, r in observed.holders.items() if r.answers}
@@ -204,7 +208,7 @@ class Rungs:
                 for rank in lacking
             ):
                 return
-            await _pause(began_s)
+            await _pause(self._poll.clock, began_s)
             await self._poll.poll_now({rank.node for rank in lacking})
 
     def _is_parking(self, node: str) -> bool:
@@ -238,12 +242,12 @@ class Rungs:
                 await self._ops.run_leased(call, POLICY)
 
 
-async def _pause(began_s: float) -> None:
+async def _pause(clock: Clock, began_s: float) -> None:
     """Sleep between two polls, longer as the wait goes on.
 
     The first pauses are brief, because most waits are short and the job is stalled.
     """
-    await asyncio.sleep(min(_POLL_S_MAX, max(_POLL_S_MIN, (time.monotonic() - began_s) / 8)))
+    await asyncio.sleep(min(_POLL_S_MAX, max(_POLL_S_MIN, (clock.monotonic_s() - began_s) / 8)))
 
 
 def _without_spare(job: str, observed: JobObservation) -> list[Rank]:

@@ -1,7 +1,6 @@
 """Serve `gridctl maintain` requests and schedule the nodes. The work on one node is in node.py."""
 
 import asyncio
-import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -46,7 +45,7 @@ class Blockers:
         """Return the nodes that the plan has as blocked, as they are now; none if that is unknown."""
         if current.state not in ("planned", *ACTIVE) or not any(entry.blocked for entry in current.entries):
             return {}
-        now_s = time.monotonic()
+        now_s = asyncio.get_running_loop().time()
         self._checks = {
             name: (began_s, task)
             for name, (began_s, task) in self._checks.items()
@@ -180,7 +179,7 @@ class MaintenanceManager:
         )
 
     def _apply_window(self, current: Maintenance) -> None:
-        fleet, now_unix_s = self._fleet, time.time()
+        fleet, now_unix_s = self._fleet, self._fleet.clock.unix_s()
         if current.state != "ending" and now_unix_s + current.terms.per_node_s > current.end_unix_s:
             if now_unix_s > current.end_unix_s or not any(entry.phase in OUT for entry in current.entries):
                 self._plans.record_change(current, "ending", "not enough time left in the window")
@@ -249,7 +248,10 @@ class MaintenanceManager:
 
     def _begin(self, current: Maintenance, entry: MaintenanceEntry) -> bool:
         worker = self._worker(current, entry)
-        if due := (current.id, entry.node) not in self._tasks and time.monotonic() >= worker.retry_at_s:
+        if (
+            due := (current.id, entry.node) not in self._tasks
+            and self._fleet.clock.monotonic_s() >= worker.retry_at_s
+        ):
             self._tasks[current.id, entry.node] = asyncio.create_task(worker.advance())
         return due
 

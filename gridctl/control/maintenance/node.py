@@ -10,8 +10,6 @@ operations by id. A refusal means "not yet"; the end of the window bounds every 
 
 import asyncio
 import logging
-import secrets
-import time
 from itertools import zip_longest
 from typing import Any
 
@@ -107,7 +105,10 @@ class NodeMaintenance:
     @property
     def is_outdated(self) -> bool:
         """Whether `why` is an obstacle that no recent attempt has met again."""
-        return self.why == self._obstacle != "" and time.monotonic() > self.retry_at_s + _RECHECK_S
+        return (
+            self.why == self._obstacle != ""
+            and self._fleet.clock.monotonic_s() > self.retry_at_s + _RECHECK_S
+        )
 
     async def advance(self) -> None:
         """Advance through as many phases as possible now. Never raises."""
@@ -139,8 +140,8 @@ class NodeMaintenance:
             self.why = self._obstacle = str(error)
             self.tries += 1
             frozen = isinstance(error, Refused) and error.code == "frozen"  # not the node's fault
-            self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
-            self.retry_at_s = time.monotonic() + min(self.tries / 2, _RETRY_S_MAX)
+            self._stuck_s = 0.0 if frozen else self._stuck_s or self._fleet.clock.monotonic_s()
+            self.retry_at_s = self._fleet.clock.monotonic_s() + min(self.tries / 2, _RETRY_S_MAX)
 
     def enter_phase(self, phase: str, why: str) -> None:
         """Journal the transition to `phase`. Raises `Refused`."""
@@ -153,7 +154,9 @@ class NodeMaintenance:
             if entry.work != "evict":
                 self._pause(why)
             self._quarantine.enter(self._name, why, self._gate.who)
-        entry = replace(entry, phase=phase, why=why, at_unix_s=time.time(), blocked=False, entered=[])
+        entry = replace(
+            entry, phase=phase, why=why, at_unix_s=self._fleet.clock.unix_s(), blocked=False, entered=[]
+        )
         audit = NodePhaseAudit(what="visit", id=self._id, node=self._name, visit=msgspec.to_builtins(entry))
         self._fleet.state.write(
             replace(audit, incident=entry.incident, state=phase, who=self._gate.who, text=why)
@@ -180,7 +183,7 @@ class NodeMaintenance:
             if self._entry.shrinks:
                 await self._manager.preview(replace(request, who=self._gate.who))
             else:
-                select(request, view.nodes, fleet.policy, fleet.state.claims(time.time()))
+                select(request, view.nodes, fleet.policy, fleet.state.claims(fleet.clock.unix_s()))
         return "leaving", "next in the queue"
 
     async def _leave(self) -> Next:
@@ -246,7 +249,7 @@ class NodeMaintenance:
     async def _work(self) -> Next:
         work = self._entry.work
         if work in ("repair", "replace"):
-            if time.time() > self._maintenance.end_unix_s:
+            if self._fleet.clock.unix_s() > self._maintenance.end_unix_s:
                 return "quarantined", "the window ended before the work was marked as done"
             flag = "" if self._fleet.state.exposures.is_purged(self._id, self._name) else ", but NOT PURGED"
             raise Refused(
@@ -254,7 +257,7 @@ class NodeMaintenance:
                 f"ready for manual work{flag}; then run `gridctl maintain done {self._id} {self._name}`",
             )
         if not self._runs(reset=True):
-            stale = self.tries or time.time() - self._entry.at_unix_s > _RETRY_S_MAX
+            stale = self.tries or self._fleet.clock.unix_s() - self._entry.at_unix_s > _RETRY_S_MAX
             if (stale or self._maintenance.state != "running") and not await self._was_started("renew"):
                 return "draining", "the work has not started: repeating the checks"
             if work == "command" or self._entry.renews:
@@ -281,9 +284,9 @@ class NodeMaintenance:
         )
         if tested.verdict in (FAILED, SLOW):
             return "quarantined", f"it failed its test: {tested.why}"
-        seq, until_s = (await self._status()).stream_seq, time.monotonic() + _RETRY_S_MAX
+        seq, until_s = (await self._status()).stream_seq, self._fleet.clock.monotonic_s() + _RETRY_S_MAX
         while self._streams.seqs.get(self._name, 0) < seq:
-            if time.monotonic() > until_s:
+            if self._fleet.clock.monotonic_s() > until_s:
                 raise _not_yet("the watchdog has not received all of its records yet")
             await asyncio.sleep(_POLL_S)
         if (verdict := self._monitor.verdict(self._name)) in ("suspect", "faulty"):
@@ -314,7 +317,7 @@ class NodeMaintenance:
     def _phase_after_timeout(self, phase: str, error: GridctlError) -> Next | None:
         """Return the next phase if the node cannot wait for `error` to clear any longer, else None."""
         code, maintenance = error.code if isinstance(error, Refused) else "", self._maintenance
-        stuck_s = time.monotonic() - self._stuck_s if self._stuck_s else 0.0
+        stuck_s = self._fleet.clock.monotonic_s() - self._stuck_s if self._stuck_s else 0.0
         if phase == "waiting":
             return ("left", str(error)) if code in _FINAL else None
         if phase in ("leaving", "draining"):
@@ -366,12 +369,14 @@ class NodeMaintenance:
     def _check_may_continue(self, view: FleetView, needs_s: float) -> None:
         maintenance = self._maintenance
         self._fleet.checks.may_start("fleet")
-        if maintenance.state != "running" or time.time() + needs_s > maintenance.end_unix_s:
+        if maintenance.state != "running" or self._fleet.clock.unix_s() + needs_s > maintenance.end_unix_s:
             raise _not_yet(
                 "not enough time left in the window" if maintenance.state == "running" else maintenance.why
             )
         refuse_if_fatal(list(preflight.node_blockers(view.nodes[self._name], "", view.policy)))
-        for why in delays(view, self._entry, maintenance.terms, time.time(), maintenance.end_unix_s):
+        for why in delays(
+            view, self._entry, maintenance.terms, self._fleet.clock.unix_s(), maintenance.end_unix_s
+        ):
             raise Refused("not-owner", why)  # a node that is already out is returned to service
 
     async def _run(self, request: Request) -> None:
@@ -419,7 +424,7 @@ class NodeMaintenance:
         state, why = self._fleet.state, f"run {run.id} is {run.state}: {run.text}"
         if ("alarm", run.id) not in state.journaled_keys:
             self._pause(why)
-            name, title = f"i-{secrets.token_hex(4)}", f"{self._id}: {why}"
+            name, title = self._fleet.state.new_id("i"), f"{self._id}: {why}"
             record = IncidentRecord(incident=name, state="open", kind="maintenance", title=title)
             state.write(replace(record, node=run.node, job=run.job, key=["alarm", run.id]))
 

@@ -1,8 +1,6 @@
 """Run node tests: for a person, for the ladder, for a node that returns, and for each node with a spare."""
 
 import asyncio
-import secrets
-import time
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -100,7 +98,9 @@ class NodeTests:
                 self._freed.notify_all()
         for at, result in enumerate(results):
             status = self._fleet.nodes[result.node].status if result.node in self._fleet.nodes else None
-            results[at] = replace(result, t_unix_s=time.time(), boot_id=status.boot_id if status else "")
+            results[at] = replace(
+                result, t_unix_s=self._fleet.clock.unix_s(), boot_id=status.boot_id if status else ""
+            )
             audit = Audit(what="node-test", node=result.node, state=result.verdict, text=result.text)
             tested = msgspec.to_builtins(results[at])
             self._fleet.state.write(replace(audit, who=who, reason=reason, incident=incident, tested=tested))
@@ -116,7 +116,9 @@ class NodeTests:
         if not (node.status and self._is_spare_node(node)):
             return False
         last = self._fleet.state.maintenance.tests.get(node.name)
-        is_current = last and (last.verdict != UNKNOWN or time.time() - last.t_unix_s < _RETEST_S)
+        is_current = last and (
+            last.verdict != UNKNOWN or self._fleet.clock.unix_s() - last.t_unix_s < _RETEST_S
+        )
         if last and is_current and last.boot_id == node.status.boot_id:
             return False
         return not self._fleet.state.rollout.why_not_armed(self._fleet.policy, "", [node.name])
@@ -158,7 +160,7 @@ class NodeTests:
         at_once = asyncio.Semaphore(_NODES_AT_ONCE // 2)
 
         async def run_pair(pair: tuple[str, str]) -> list[Trial]:
-            order = Run(secrets.token_hex(8), wait_s=wait_s)
+            order = Run(self._fleet.state.new_id(size_bytes=8), wait_s=wait_s)
             orders = {
                 name: replace(
                     order, gpus=gpus[name], has_check=name in targets and not findings.has_run(name)

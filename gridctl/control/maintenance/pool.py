@@ -1,7 +1,6 @@
 """Keep the pool of spares full: bring nodes back (returns.py), and park spares in vacant slots."""
 
 import asyncio
-import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
@@ -164,7 +163,7 @@ class SparePool:
         self, name: str, status: NodeStatus, survey: _Survey, processes: dict[int, float | None]
     ) -> Action | str:
         """Journal the node's slots if they have changed. Return what to do next, or why nothing is done."""
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         if not status.complete:
             return "processes may still reconnect to its agent"
         if status.rehearsal or status.running_op:
@@ -282,7 +281,7 @@ class SparePool:
         status = (await fleet.poll.poll_now({name}))[name].status
         if status is None or status.cordoned or pool.assign(slots, pool.occupants_of(status))[0][at]:
             return
-        slot = slots[at] = replace(slots[at], tries=slots[at].tries + 1, tried_unix_s=time.time())
+        slot = slots[at] = replace(slots[at], tries=slots[at].tries + 1, tried_unix_s=fleet.clock.unix_s())
         self._store(name, "park", f"parking a spare in slot {at} (attempt {slot.tries})", slots)
         self._why[name] = "a spare is starting"
         try:
@@ -292,7 +291,7 @@ class SparePool:
                 slots[at] = replace(slot, tries=min(slot.tries, pool.TRIES_MAX - 1))
             self._store(name, "failed", f"no spare was parked: {error.text}", slots)
             raise
-        slots[at] = replace(slot, session=parked["sessions"][0], tried_unix_s=time.time())
+        slots[at] = replace(slot, session=parked["sessions"][0], tried_unix_s=fleet.clock.unix_s())
         self._store(name, "parked", f"spare {slots[at].session} is parked", slots)
 
     async def _drop(self, name: str, at: int) -> None:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import time
 from typing import Any
 
 from msgspec.structs import replace
@@ -28,7 +27,7 @@ def why_repeat_offender(fleet: KnownFleet, name: str) -> str:
     released_unix_s = state.maintenance.released_unix_s.get(name, 0.0)
     if state.record.crashes_unix_s(name) > released_unix_s:
         return "ranks kept crashing on it"
-    faults = state.record.faults_since(name, time.time() - 30 * DAY_S)
+    faults = state.record.faults_since(name, fleet.clock.unix_s() - 30 * DAY_S)
     if len(faults) < fleet.policy.quarantine.faults_30d or faults[-1][0] < released_unix_s:
         return ""
     return f"{plural(len(faults), 'fault')} in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
@@ -73,7 +72,7 @@ class QuarantineManager:
             if node.name not in cases and (why := self._quarantine_reason(node)):
                 self._records.enter(node.name, why, POLICY)
         for case in list(cases.values()):
-            if time.time() > case.due_unix_s and not case.incidents[1:]:
+            if fleet.clock.unix_s() > case.due_unix_s and not case.incidents[1:]:
                 why = f"is still in quarantine after its deadline ({case.incidents[0]}): {case.reason}"
                 ticket = self._records.ticket("quarantine_overdue", case.node, why)
                 self._records.record_change(

@@ -7,7 +7,6 @@ lost -> cordoned -> tested by a maintenance, which lifts the cordon or quarantin
 Each step follows from the node's cordon and the journal, so a new controller repeats none.
 """
 
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
@@ -70,8 +69,8 @@ class Returns:
         """Return what to do for a node that answers, or what it waits for; None if it is not coming back."""
         state, name = self._fleet.state, node.name
         if self._boots.get(name, ("", 0.0))[0] != status.boot_id:
-            self._boots[name] = status.boot_id, time.monotonic()
-        waiting_s = self._waiting_s.pop(name, time.monotonic())
+            self._boots[name] = status.boot_id, self._fleet.clock.monotonic_s()
+        waiting_s = self._waiting_s.pop(name, self._fleet.clock.monotonic_s())
         lost_unix_s = state.record.lost_unix_s(name) if awaits_test(state, name) else 0.0
         if node.seen_unix_s < lost_unix_s:
             return "it was lost"
@@ -96,7 +95,7 @@ class Returns:
         if not (why := self._why_not_well(name, status) or why_not_idle(status, processes)):
             return partial(self._start_test, name, status)
         self._waiting_s[name] = waiting_s
-        if own and time.monotonic() - waiting_s > _WAIT_S_MAX:
+        if own and self._fleet.clock.monotonic_s() - waiting_s > _WAIT_S_MAX:
             return partial(self._give_up, name, f"it came back, but cannot be tested: {why}")
         return why
 
@@ -131,7 +130,10 @@ class Returns:
             return "the watchdog has not received its records yet"
         if (verdict := monitor.verdict(name)) in ("suspect", "faulty"):
             return f"it is {verdict}"
-        if status.gpus and time.monotonic() - self._boots[name][1] < self._fleet.policy.pool.settle_s:
+        if (
+            status.gpus
+            and self._fleet.clock.monotonic_s() - self._boots[name][1] < self._fleet.policy.pool.settle_s
+        ):
             return "its GPUs may still be settling after a boot"
         return ""
 

@@ -1,7 +1,5 @@
 """The journal's records of maintenances and quarantines, which both of their managers change."""
 
-import secrets
-import time
 from typing import Any
 
 import msgspec
@@ -40,7 +38,7 @@ class MaintenancePlans:
         seen, jobs = await self._schedulers.survey(about)
         state, holds = fleet.state, bool(access and access.spare_job)
         return FleetView(
-            time.time(),
+            fleet.clock.unix_s(),
             dict(fleet.nodes),
             fleet.policy,
             state.saved,
@@ -71,7 +69,7 @@ class MaintenancePlans:
             raise Refused(
                 "used-plan", f"{current.id} is {current.state}; use `gridctl maintain replan {current.id}`"
             )
-        if time.time() + current.terms.per_node_s > current.end_unix_s:
+        if self._fleet.clock.unix_s() + current.terms.per_node_s > current.end_unix_s:
             raise Refused(
                 "expired-plan", f"its window is over; use `gridctl maintain replan {current.id} --window ...`"
             )
@@ -99,7 +97,7 @@ class MaintenancePlans:
 
     def plan(self, terms: Terms, view: FleetView, replaces: str = "") -> Maintenance:
         others = [m for m in self._all.values() if m.id != replaces]
-        return maintenance.plan(f"m-{secrets.token_hex(4)}", terms, view, others, replaces)
+        return maintenance.plan(self._fleet.state.new_id("m"), terms, view, others, replaces)
 
 
 class QuarantineRecords:
@@ -121,7 +119,7 @@ class QuarantineRecords:
 
     def enter(self, name: str, reason: str, who: str) -> None:
         """Quarantine a node. One that is already quarantined keeps its ticket, deadline and attempts."""
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         case = self._state.cases.get(name) or QuarantineCase(
             node=name,
             reason=reason,
@@ -141,7 +139,7 @@ class QuarantineRecords:
 
     def ticket(self, kind: str, name: str, what: str) -> str:
         """Open a ticket as an incident, so that notify.toml routes and escalates it and reports its end."""
-        ticket, serial = f"i-{secrets.token_hex(4)}", self.hardware(name).get("chassis", "unknown")
+        ticket, serial = self._fleet.state.new_id("i"), self.hardware(name).get("chassis", "unknown")
         open_incident(self._fleet.state, ticket, kind, name, "", f"{name} (serial {serial}) {what}")
         return ticket
 

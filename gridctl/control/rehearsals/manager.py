@@ -4,7 +4,6 @@ import asyncio
 import logging
 import os
 import secrets
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -102,7 +101,7 @@ class RehearsalManager:
         if any(gpus.values()) and (without := [name for name, count in gpus.items() if not count]):
             raise Refused("bad-request", f"no GPU is known on {join_names(without)}: name nodes of one kind")
         rehearsal = outline(request, min(gpus.values()))
-        samples_for, now_unix_s = fleet.devices.samples_for, time.time()
+        samples_for, now_unix_s = fleet.devices.samples_for, fleet.clock.unix_s()
         if unchecked := [n.name for n in nodes if has_unchecked_gpus(n, samples_for(n.name), now_unix_s)]:
             note = f"GPUs of {join_names(unchecked)} are unmonitored: it is unknown whether they are idle"
             rehearsal = replace(rehearsal, notes=[note, *rehearsal.notes])
@@ -111,7 +110,7 @@ class RehearsalManager:
         return Preview(rehearsal, dry_calls(rehearsal, fleet.files.urls))
 
     def _why_busy(self, node: Node, scheduling: SchedulerView) -> Iterator[str]:
-        fleet, now_unix_s = self._fleet, time.time()
+        fleet, now_unix_s = self._fleet, self._fleet.clock.unix_s()
         yield from why_busy(node, fleet.devices.samples_for(node.name), scheduling, now_unix_s)
         for run, plan in fleet.state.claims(now_unix_s).runs.items():
             if node.name in (plan.node, *plan.nodes):
@@ -123,7 +122,9 @@ class RehearsalManager:
         gate = request.gate or Gate(who="")
         gates.check_confirmed(CONFIRMATION, gate)
         planned, name = (await self.preview(request)).rehearsal, _new_id()
-        begun = replace(planned, id=name, who=gate.who, reason=gate.reason, started_unix_s=time.time())
+        begun = replace(
+            planned, id=name, who=gate.who, reason=gate.reason, started_unix_s=self._fleet.clock.unix_s()
+        )
         self._journal(replace(begun, state="running"))
         self._stops[name] = asyncio.get_running_loop().create_future()
         self._tasks[name] = asyncio.create_task(self._run(name, request))
@@ -195,7 +196,7 @@ class RehearsalManager:
         begin = Begin(name, program, rehearsal.deadline_s + _NODE_GRACE_S)
         await job.operate([call(node, "begin", begin) for node in job.nodes])
         outcomes: dict[str, TrialOutcome] = {}
-        timeout_s, began_s = None, time.monotonic()
+        timeout_s, began_s = None, self._fleet.clock.monotonic_s()
         for planned in rehearsal.trials:
             if copy and outcomes:
                 if planned.name == "repeat" and not differs(outcomes):
@@ -209,7 +210,7 @@ class RehearsalManager:
             self._journal(rehearsal := self._judged(self._known[name], trial, outcomes))
             if planned.name in ("baseline", "repeat") and planned.name not in outcomes:
                 return
-            timeout_s = timeout_s or _TRIAL_S + _TRIAL_FACTOR * (time.monotonic() - began_s)
+            timeout_s = timeout_s or _TRIAL_S + _TRIAL_FACTOR * (self._fleet.clock.monotonic_s() - began_s)
 
     async def _try(self, name: str, trial: Trial, timeout_s: float | None) -> None:
         """Run a trial. A failure becomes its result, unless circumstances caused it."""
@@ -261,7 +262,7 @@ class RehearsalManager:
         return replace(rehearsal, trials=trials, combinations=list(dict.fromkeys(combinations)))
 
     async def _discard_runs(self, name: str) -> None:
-        for run, plan in self._fleet.state.claims(time.time()).runs.items():
+        for run, plan in self._fleet.state.claims(self._fleet.clock.unix_s()).runs.items():
             if plan.job.startswith(f"{name}."):
                 await self._runs.discard(run, f"{name} has ended its job")
 
@@ -280,7 +281,7 @@ class RehearsalManager:
                 ]
                 if state == "stopped" and (so_far := verdict(trials))[0] == "failed":
                     (state, text), notes = so_far, [*notes, text]
-                ended = replace(rehearsal, state=state, text=text, ended_unix_s=time.time())
+                ended = replace(rehearsal, state=state, text=text, ended_unix_s=self._fleet.clock.unix_s())
                 self._journal(replace(ended, trials=trials, notes=[*rehearsal.notes, *notes]))
 
     async def _clean_up(self, rehearsal: Rehearsal, nodes: Iterable[Node]) -> list[str]:

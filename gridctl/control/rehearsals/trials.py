@@ -1,7 +1,6 @@
 """The trials of a rehearsal. Each disturbs its job through the plans and runs that a real job would get."""
 
 import asyncio
-import time
 
 import msgspec
 from msgspec.structs import replace
@@ -162,12 +161,15 @@ class Trial:
         while (run := self._fleet.state.run(name)).state == "running":
             step = next((step.name for step in run.steps if step.state == "started"), "")
             job.waits_for = f"run {name} {step and f'in step {step}'}".rstrip()
-            due = step in _TRAINS_DURING_S and time.monotonic() - allowed_s >= _TRAINS_DURING_S[step]
+            due = (
+                step in _TRAINS_DURING_S
+                and self._fleet.clock.monotonic_s() - allowed_s >= _TRAINS_DURING_S[step]
+            )
             # While a spare starts or computes, steps would only be taken from the proof's next try.
             asked = any(rank.protection.proving is not False for rank in job.ranks)
             needed = step != "prove" or (asked and job.wait_at < proved_at)
             if due and needed and job.wait_at < last and job.is_waiting():
-                allowed_s = time.monotonic()
+                allowed_s = self._fleet.clock.monotonic_s()
                 await job.allow(job.wait_at + 1)
             await asyncio.sleep(POLL_S)
             await job.poll()

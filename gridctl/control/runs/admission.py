@@ -1,7 +1,6 @@
 """Attest a node for one transfer, journal the verdict, and refuse if the policy says so."""
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -121,5 +120,5 @@ def report(state: JournalState, node: str, problem: str) -> None:
     if node not in known and len(known) >= INCIDENTS_MAX:
         node, title = "", "more nodes failed attestation: `gridctl attest status` lists them"
     if node not in known or known[node].title != title:
-        name = known[node].id if node in known else f"i-{secrets.token_hex(4)}"
+        name = known[node].id if node in known else state.new_id("i")
         open_incident(state, name, ATTESTATION_FAILED, node, "", title)

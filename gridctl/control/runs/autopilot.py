@@ -4,7 +4,6 @@ Otherwise journal a note that an operator must act.
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
@@ -60,7 +59,7 @@ class Autopilot:
         fleet = self._fleet
         if (taken := await self._take_over(incident, decision)) is not None:
             return taken
-        open_plan = fleet.state.open_plan(incident.id, time.time())
+        open_plan = fleet.state.open_plan(incident.id, fleet.clock.unix_s())
         if self._unplanned.get(incident.id) == "stale-plan" and open_plan and open_plan.who == PROPOSER:
             open_plan = None
         if open_plan and (open_plan.who != PROPOSER or not fleet.policy.auto):
@@ -201,7 +200,9 @@ class Autopilot:
             elif decision.kind != "peer_unreachable" or not silent or job.state == "standing":
                 continue
             try:
-                plan = await self._runs.plan(request, poll_only=nodes_to_poll(job, fleet.nodes, time.time()))
+                plan = await self._runs.plan(
+                    request, poll_only=nodes_to_poll(job, fleet.nodes, fleet.clock.unix_s())
+                )
                 if plan.has_cutover and not by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
@@ -313,7 +314,7 @@ class Autopilot:
 
     def _is_inherited(self, run: Run) -> bool:
         active_unix_s = self._fleet.state.continuity.active_unix_s.get(run.id, 0.0)
-        return run.id in self._inherited and time.time() - active_unix_s < INHERIT_S
+        return run.id in self._inherited and self._fleet.clock.unix_s() - active_unix_s < INHERIT_S
 
     def _journal_waiting(self, run: Run, code: str, why: str) -> None:
         """Journal that the run is not resumed, once per reason and step."""

@@ -1,14 +1,11 @@
 """Build the plans that move no rank: commands to a job's processes, and to a node."""
 
-import secrets
-import time
-
 import msgspec
 
 from gridagent.wire import UNREGISTERED_CONTROL, Checkpointing, SessionReport
 from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, new_id, survey_for
+from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, survey_for
 from gridctl.control.runs.wanted import wanted_for
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
@@ -67,8 +64,11 @@ async def plan_fence(inputs: Inputs, request: Request) -> Plan:
     if not inputs.preview:  # after the fence nothing shows that the job hung
         inputs.monitor.report_hang(job.name)
     recovery = inputs.fleet.state.recoveries.open.get(job.name)
-    ids = new_id("p"), request.incident or (recovery.incident if recovery else new_id("i"))
-    return command.plan(request, inputs.nodes, inputs.fleet.policy, ids, time.time())
+    ids = (
+        inputs.fleet.state.new_id("p"),
+        request.incident or (recovery.incident if recovery else inputs.fleet.state.new_id("i")),
+    )
+    return command.plan(request, inputs.nodes, inputs.fleet.policy, ids, inputs.fleet.clock.unix_s())
 
 
 async def plan_snapshots(inputs: Inputs, request: Request) -> Plan:
@@ -78,7 +78,7 @@ async def plan_snapshots(inputs: Inputs, request: Request) -> Plan:
     report = await _saving_report(inputs, job, begins=begins, needs_tenant=begins)
     key = _public_key(inputs, job) if begins else ""
     command = _keep_off(inputs, request, job, SNAPSHOTS) or replication.build(
-        job, request.cadence, inputs.nodes, report, secrets.token_hex(8), key
+        job, request.cadence, inputs.nodes, report, inputs.fleet.state.new_id(size_bytes=8), key
     )
     return _as_plan(inputs, request, _attested(inputs, request, job, command))
 
@@ -100,7 +100,9 @@ async def plan_checkpoint_now(inputs: Inputs, request: Request) -> Plan:
     report = await _saving_report(inputs, job, begins=True, needs_tenant=True)
     wanted = _settings(inputs, request, job, report)
     size_bytes = sum(report.state_bytes.values())
-    command = checkpointing.build_now(job, wanted, inputs.nodes, secrets.token_hex(8), size_bytes)
+    command = checkpointing.build_now(
+        job, wanted, inputs.nodes, inputs.fleet.state.new_id(size_bytes=8), size_bytes
+    )
     notes = [f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers]
     command = _attested(inputs, request, job, command)
     return _as_plan(inputs, request, msgspec.structs.replace(command, notes=notes))
@@ -116,7 +118,9 @@ def _usable_node(inputs: Inputs, request: Request) -> Node:
 
 def _settings(inputs: Inputs, request: Request, job: Job, report: SessionReport) -> Checkpointing:
     key = _public_key(inputs, job)
-    wanted = Checkpointing(secrets.token_hex(8), job.tenant, key, request.schedule, hash=report.quick_hash)
+    wanted = Checkpointing(
+        inputs.fleet.state.new_id(size_bytes=8), job.tenant, key, request.schedule, hash=report.quick_hash
+    )
     wanted = msgspec.structs.replace(wanted, format=CHECKPOINT_FORMAT)
     # Another home starts its own series, or it would remove checkpoints that the first has pinned.
     before = job.checkpointing
@@ -171,12 +175,18 @@ def _public_key(inputs: Inputs, job: Job) -> str:
 
 
 def _as_plan(inputs: Inputs, request: Request, command: JobCommand) -> Plan:
-    return command.plan(request, inputs.nodes, inputs.fleet.policy, (new_id("p"), new_id("i")), time.time())
+    return command.plan(
+        request,
+        inputs.nodes,
+        inputs.fleet.policy,
+        (inputs.fleet.state.new_id("p"), inputs.fleet.state.new_id("i")),
+        inputs.fleet.clock.unix_s(),
+    )
 
 
 async def plan_reset(fleet: FleetState, request: Request) -> Plan:
     """Plan a GPU reset, or a reboot if no GPU is named. Raises `Refused` without writing anything."""
-    incidents, now_unix_s = fleet.state.incidents, time.time()
+    incidents, now_unix_s = fleet.state.incidents, fleet.clock.unix_s()
     gates.check_no_other_run(request.node, "", fleet.state.open_runs())
     nodes = await survey_for(fleet.poll, request)
     if request.incident:
@@ -191,7 +201,7 @@ async def plan_reset(fleet: FleetState, request: Request) -> Plan:
     else:
         known = incidents.open_on(request.node) or incidents.open_for(request.node, "")
         incident = known or Incident(
-            id=new_id("i"),
+            id=fleet.state.new_id("i"),
             kind="manual",
             state="open",
             title="",
@@ -204,7 +214,7 @@ async def plan_reset(fleet: FleetState, request: Request) -> Plan:
         fleet.devices.samples_for(request.node),
         incident,
         fleet.policy,
-        plan_id=new_id("p"),
+        plan_id=fleet.state.new_id("p"),
         now_unix_s=now_unix_s,
     )
     gates.check_nodes(plan, fleet.state.claims(now_unix_s))

@@ -1,7 +1,5 @@
 """Cordon and uncordon a node at an operator's request."""
 
-import secrets
-
 from msgspec.structs import replace
 
 from gridctl.control.fleet.known import KnownFleet
@@ -54,7 +52,7 @@ async def uncordon(fleet: KnownFleet, ops: Operations, name: str, gate: Gate, *,
 async def _change(
     fleet: KnownFleet, ops: Operations, node: Node, gate: Gate, audit: Audit, args: dict[str, str]
 ) -> Node:
-    name, user = node.name, f"u-{secrets.token_hex(4)}"
+    name, user = node.name, fleet.state.new_id("u")
     async with ops.leased(user, [name]):
         fleet.state.write(replace(audit, node=name, who=gate.who, reason=gate.reason))
         await ops.run(to_node(node, f"node.{audit.what}", "", args, DEADLINE_S), gate.who, user)

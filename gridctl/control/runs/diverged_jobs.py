@@ -1,7 +1,6 @@
 """Take a job whose loss has gone wrong back to its last good state, and conclude from the repeated steps."""
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +15,6 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.plan_inputs import new_id
 from gridctl.control.runs.unasked import apply_by_policy, journal_ruling
 from gridctl.detect.job import divergence as detection
 from gridctl.errors import Refused
@@ -142,7 +140,7 @@ class DivergedJobs:
     def _begin(self, job: Job, found: Divergence, case: Case | None) -> None:
         self._limits.pop(job.name, None)
         own = (incident.id for incident in self._incidents(job) if incident.job == job.name)
-        incident = case.incident if case else next(own, new_id("i"))
+        incident = case.incident if case else next(own, self._state.new_id("i"))
         again = "again " if case else ""
         open_incident(self._state, incident, found.kind, "", job.name, f"{job.name}: {again}{found.text}")
         self._note(job, "found", found.text, incident=incident, found=found)
@@ -155,7 +153,9 @@ class DivergedJobs:
             if any(rank.protection.bad_loss for rank in job.ranks):
                 return
             if case.has_gone_back:  # new processes have taken the high loss for their usual one
-                self._begin(job, replace(last, since_unix_s=time.time(), skips=job.skips), case)
+                self._begin(
+                    job, replace(last, since_unix_s=self._fleet.clock.unix_s(), skips=job.skips), case
+                )
             elif case.reported:
                 self._end(job, f"the loss of {job.name} has stayed at its higher level")
             return
@@ -239,7 +239,7 @@ class DivergedJobs:
                 self._note(job, "reported", f"{job.name} trains on, since {ruling.why_not}")
             return
         fix = divergence.fix_of(case, job, can_restart=job.name in launches(fleet.nodes.values()))
-        rollbacks = self._state.divergences.rollbacks_in_a_day(job.name, time.time())
+        rollbacks = self._state.divergences.rollbacks_in_a_day(job.name, fleet.clock.unix_s())
         if why := divergence.why_not_automatic(case, fix, fleet.policy, job.name, rollbacks):
             self._note(job, "left", why)
             return
@@ -250,7 +250,7 @@ class DivergedJobs:
             try:
                 await self._apply(way, case, evidence)
             except Refused as error:
-                if error.code in PASSING and time.time() - case.found_unix_s < _PASSING_S:
+                if error.code in PASSING and fleet.clock.unix_s() - case.found_unix_s < _PASSING_S:
                     raise
                 failures[way.action] = error.text
             else:

@@ -1,8 +1,6 @@
 """Execute the engine's effects for one run: write the journal first, then call the agents."""
 
 import asyncio
-import secrets
-import time
 from collections.abc import Awaitable
 from importlib import import_module
 from typing import Any
@@ -175,7 +173,7 @@ class Driver:
         try:
             while not (await asyncio.wait([sending], timeout=RETRY_S))[0]:
                 node = self._fleet.nodes.get(call.node)
-                if node and not node.reachable and time.time() - node.seen_unix_s > SILENT_S:
+                if node and not node.reachable and self._fleet.clock.unix_s() - node.seen_unix_s > SILENT_S:
                     text = f"{call.kind} on {call.node}: it has not answered for {SILENT_S:.0f} s"
                     return events.OpEnded(op, False, code="node-unreachable", text=text)
             return sending.result()
@@ -186,7 +184,7 @@ class Driver:
         """Retry the call until it is answered or times out. The operation id makes retries safe."""
         if call.kind == "evidence.collect":
             return await self._collect(op)
-        until_s = time.monotonic() + call.deadline_s + SLACK_S
+        until_s = self._fleet.clock.monotonic_s() + call.deadline_s + SLACK_S
         try:
             if call.kind == "snapshot.unlock":
                 return await self._unlock(op, call, until_s)
@@ -209,8 +207,8 @@ class Driver:
 
     async def _attest(self, op: str, call: Call) -> events.Event:
         async def send(part: Call) -> OpStatus:
-            until_s = time.monotonic() + part.deadline_s
-            return await self._call_with_retries(f"{op}-{secrets.token_hex(4)}", part, part.args, until_s)
+            until_s = self._fleet.clock.monotonic_s() + part.deadline_s
+            return await self._call_with_retries(self._fleet.state.new_id(op), part, part.args, until_s)
 
         about = {"incident": self.state.plan.incident, "run": self.state.run, "who": self._who}
         try:
@@ -223,7 +221,7 @@ class Driver:
         """Release a snapshot's key. Each try has new operation ids, as an offer serves only once."""
 
         async def send(part: Call) -> Any:
-            status = await self._call_with_retries(f"{op}-{secrets.token_hex(4)}", part, part.args, until_s)
+            status = await self._call_with_retries(self._fleet.state.new_id(op), part, part.args, until_s)
             if status.state != "done":
                 raise Refused("op-failed", status.error or f"it is {status.state}")
             return status.value
@@ -248,7 +246,7 @@ class Driver:
         return events.OpEnded(op, True, value={"id": found.id, "file": found.file, "sha256": found.sha256})
 
     async def _call_with_retries(self, op: str, call: Call, args: dict[str, Any], until_s: float) -> OpStatus:
-        cap_at_s = time.monotonic() + cap_s(call.deadline_s)
+        cap_at_s = self._fleet.clock.monotonic_s() + cap_s(call.deadline_s)
         while True:
             request = OpRequest(
                 id=op,
@@ -267,8 +265,8 @@ class Driver:
                 if status.state != "accepted":
                     return status
                 if status.progress:
-                    left_s = min(status.left_s, cap_at_s - time.monotonic())
-                    until_s = max(until_s, time.monotonic() + left_s + SLACK_S)
+                    left_s = min(status.left_s, cap_at_s - self._fleet.clock.monotonic_s())
+                    until_s = max(until_s, self._fleet.clock.monotonic_s() + left_s + SLACK_S)
                     self.post(events.OpAdvanced(op, left_s))
                     self._fleet.state.advancing[self.state.run] = (
                         self.state.step,
@@ -277,14 +275,14 @@ class Driver:
                 if status.left_s > 0:  # the agent has waited, and a pause here would delay the result
                     continue
             except AgentUnreachable:
-                if time.monotonic() >= until_s:
+                if self._fleet.clock.monotonic_s() >= until_s:
                     raise
             except AgentRefused as error:
                 # A returning node gets the lease at the next renewal, and one that is busy with the rest of
                 # an earlier run will become free.
                 if (
                     error.code not in ("starting", "stopping", "no-lease", "busy")
-                    or time.monotonic() >= until_s
+                    or self._fleet.clock.monotonic_s() >= until_s
                 ):
                     raise
             await asyncio.sleep(RETRY_S)
@@ -327,7 +325,7 @@ class Driver:
         ranks = sorted({member.rank for member in plan.members})
         over = False
         lost: list[int] = []
-        pause = Pause(ranks, plan.epoch_to, steps, time.monotonic() + WATCHED_PAUSE_S_MAX)
+        pause = Pause(ranks, plan.epoch_to, steps, self._fleet.clock.monotonic_s() + WATCHED_PAUSE_S_MAX)
         while True:  # do not poll nodes until the first step after the cutover, or for a second
             with_steps = asyncio.create_task(log.changed())
             await asyncio.wait([with_steps], timeout=LAST_STEPS_S if over else 1.0)
@@ -341,7 +339,7 @@ class Driver:
             lost = sorted(number for number, rank in reports.items() if rank.state == "lost")
             received = {rank: len(after[rank]) for rank in ranks}
             text = describe_pending(plan.members, steps, received, reports)
-            self.post(events.WatchPending(text, pause.lasts(reports, time.monotonic())))
+            self.post(events.WatchPending(text, pause.lasts(reports, self._fleet.clock.monotonic_s())))
             await asyncio.sleep(WATCH_PAUSE_S * len(ranks))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
         job = JobIndex(self._fleet.nodes.values()).get(plan.job)

@@ -1,8 +1,6 @@
 """Build the plans that move live state: query the sessions, then call the pure runbook."""
 
 import asyncio
-import secrets
-import time
 from collections.abc import Mapping
 
 import msgspec
@@ -13,7 +11,7 @@ from gridctl.assess.rehearsal import plan_notes
 from gridctl.assess.spares import Candidate
 from gridctl.control.fleet.files import HomeFiles
 from gridctl.control.runs.loans import check_lent
-from gridctl.control.runs.plan_inputs import Builder, Inputs, concerned, describe, new_id, snapshot_copies
+from gridctl.control.runs.plan_inputs import Builder, Inputs, concerned, describe, snapshot_copies
 from gridctl.control.runs.snapshot_keys import check_releasable
 from gridctl.detect.job.replicas import incident_for
 from gridctl.errors import ConfigError, Refused
@@ -46,21 +44,21 @@ async def plan_rejoin(inputs: Inputs, request: Request, job: Job) -> Plan:
     """Give replicas of a job with quorum steps to spares."""
     fleet, nodes, incidents = inputs.fleet, inputs.nodes, inputs.fleet.state.incidents
     candidates = inputs.candidates(concerned(request, nodes) & nodes.keys())
-    claims = fleet.state.claims(time.time())
+    claims = fleet.state.claims(fleet.clock.unix_s())
     selection = rejoin.select(request, job, nodes, fleet.policy, claims, candidates)
     check_lent(job.name, selection.spares, preview=inputs.preview)
     # Only a plan that vacates the node may close the incident of a fault there.
     fault = None if request.traits.dead_only else incidents.open_for(request.node, job.name)
     known = fault or incident_for(job, (move.rank for move in selection.moves), incidents.open())
-    incident = request.incident or (known.id if known else new_id("i"))
+    incident = request.incident or (known.id if known else fleet.state.new_id("i"))
     plan = rejoin_plan.build(
         selection,
         await describe(fleet, selection.chair),
         [await _launch(fleet.agents, selection, move) for move in selection.moves],
         nodes,
         fleet.policy,
-        ids=(new_id("p"), f"h-{secrets.token_hex(6)}", incident),
-        now_unix_s=time.time(),
+        ids=(fleet.state.new_id("p"), fleet.state.new_id("h", 6), incident),
+        now_unix_s=fleet.clock.unix_s(),
         warnings=await check_pods(fleet.files, fleet.kubernetes, selection),
     )
     return gates.with_digest(adapt_to_drain(plan, incidents.get(incident)))
@@ -76,7 +74,7 @@ async def plan_proof(inputs: Inputs, request: Request) -> Plan:
     fleet, nodes = inputs.fleet, inputs.nodes
     known = _candidates(inputs, resolve_request(request, nodes)[0].node)
     selections = proving.select_for_proof(
-        request, nodes, fleet.policy, fleet.state.claims(time.time()), known
+        request, nodes, fleet.policy, fleet.state.claims(fleet.clock.unix_s()), known
     )
     check_lent(selections[0].job.name, (one.spares[0] for one in selections), preview=inputs.preview)
     (move,) = selections[0].moves
@@ -86,8 +84,12 @@ async def plan_proof(inputs: Inputs, request: Request) -> Plan:
         await _launch(fleet.agents, selections[0], move),
         nodes,
         fleet.policy,
-        ids=(new_id("p"), f"h-{secrets.token_hex(6)}", request.incident or new_id("i")),
-        now_unix_s=time.time(),
+        ids=(
+            fleet.state.new_id("p"),
+            fleet.state.new_id("h", 6),
+            request.incident or fleet.state.new_id("i"),
+        ),
+        now_unix_s=fleet.clock.unix_s(),
     )
 
 
@@ -118,7 +120,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     fleet, nodes = inputs.fleet, inputs.nodes
     left = request.node if request.node in nodes else resolve_request(request, nodes)[0].node
     known_nodes = _candidates(inputs, left)
-    grows, claims = request.traits.grows, fleet.state.claims(time.time())
+    grows, claims = request.traits.grows, fleet.state.claims(fleet.clock.unix_s())
     if grows:
         selection = select_growth(request, nodes, fleet.policy, claims, known_nodes)
     else:
@@ -131,7 +133,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
     # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
     fixes = request.traits.cutover and (selection.moves or request.shrink)
     known = fleet.state.incidents.open_for(node, job) if fixes and not grows else None
-    incident = request.incident or (known.id if known else new_id("i"))
+    incident = request.incident or (known.id if known else fleet.state.new_id("i"))
     pod_notes = await check_pods(fleet.files, fleet.kubernetes, selection)
     reports = await asyncio.gather(*(describe(fleet, speaker) for speaker in selection.reporters))
     launches = [await _launch(fleet.agents, selection, move) for move in selection.to_parked]
@@ -142,13 +144,13 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
         launches,
         nodes,
         fleet.policy,
-        ids=(new_id("p"), f"h-{secrets.token_hex(6)}", incident),
-        now_unix_s=time.time(),
+        ids=(fleet.state.new_id("p"), fleet.state.new_id("h", 6), incident),
+        now_unix_s=fleet.clock.unix_s(),
         outcomes=fleet.state.transfer_outcomes(),
         paths=[
             path
             for name in {end.node for move in selection.moves for end in (move.source, move.target)}
-            for path in fleet.paths.paths_of(name, nodes, fleet.policy, time.time())
+            for path in fleet.paths.paths_of(name, nodes, fleet.policy, fleet.clock.unix_s())
         ],
         forecasts=inputs.assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
         warnings=[*inputs.monitor.warnings(job), *pod_notes, *doubts],

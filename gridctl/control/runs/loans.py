@@ -1,7 +1,6 @@
 """Lend the GPUs of the site's pool to jobs, take them back, and record both for accounting."""
 
 import asyncio
-import time
 from collections.abc import Iterable, Sequence
 
 from gridagent.wire import Owner, plain
@@ -108,7 +107,7 @@ def idle_loans(fleet: FleetState) -> list[Spare]:
         for node in fleet.nodes.values()
         if node.status and any(s.seat.lent_by for s in node.status.spares)
     ]
-    claims = fleet.state.claims(time.time()) if lent else None
+    claims = fleet.state.claims(fleet.clock.unix_s()) if lent else None
     unused = (
         s
         for s in spares(lent)
@@ -140,12 +139,12 @@ class Loans:
 
     async def tick(self) -> None:
         """Raises `Refused` on a journal error."""
-        fleet, now_s = self._fleet, time.monotonic()
+        fleet, now_s = self._fleet, self._fleet.clock.monotonic_s()
         if fleet.read_only:
             return
         self._record_returns()
         idle = idle_loans(fleet)
-        plans = fleet.state.claims(time.time()).plans if idle else ()
+        plans = fleet.state.claims(fleet.clock.unix_s()).plans if idle else ()
         wanted = {move.target.session for plan in plans for move in plan.moves}
         self._idle_s = {
             s.session: self._idle_s.get(s.session, now_s) for s in idle if s.session not in wanted

@@ -2,8 +2,6 @@
 
 import asyncio
 import logging
-import secrets
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -177,7 +175,7 @@ class RunManager:
                 raise Refused("stale-plan", f"{withdrawn}. See `gridctl incident show {plan.incident}`")
             gates.check_confirmation(plan, gate)
             gates.check_no_other_run(plan.node, plan.job, self._journal_state.open_runs())
-            gates.check_nodes(plan, self._journal_state.claims(time.time()))
+            gates.check_nodes(plan, self._journal_state.claims(self._fleet.clock.unix_s()))
             known = {name: self._fleet.nodes[name] for name in plan.nodes & self._fleet.nodes.keys()}
             nodes = known if just_made else await self._fleet.poll.poll_now(plan.nodes)
             self._fleet.checks.refuse_frozen(plan.job)
@@ -189,12 +187,12 @@ class RunManager:
                     for b in preflight.node_blockers(node, plan.job, self._fleet.policy)
                 ]
             )
-            gates.check_fresh(plan, time.time(), nodes)
+            gates.check_fresh(plan, self._fleet.clock.unix_s(), nodes)
             attestation.check_covered(plan, self._fleet.policy)
             if plan.assume_dead:
                 gates.check_still_unreachable(plan, await self._fleet.poll.poll_now({plan.node}))
             await self._make_way(plan, gate.who)
-            run = f"r-{secrets.token_hex(4)}"
+            run = self._fleet.state.new_id("r")
             scope = scope_of(plan, self._fleet.nodes)
             await self._fleet.ops.take_lease(run, scope)
             try:

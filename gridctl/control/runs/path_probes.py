@@ -1,7 +1,6 @@
 """Have the agents probe the paths between them: a few pairs for each node, a few at a time, to a deadline."""
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from urllib.parse import urlsplit
@@ -30,15 +29,17 @@ class PathProbes:
         self._fleet = fleet
         self._checking = asyncio.Lock()
         self._sweep: asyncio.Task[None] | None = None
-        self._due_s = time.monotonic() + SWEEP_S
+        self._due_s = fleet.clock.monotonic_s() + SWEEP_S
 
     async def tick(self) -> None:
         """Begin a sweep if one is due."""
-        if time.monotonic() < self._due_s or self._checking.locked() or self._fleet.read_only:
+        if self._fleet.clock.monotonic_s() < self._due_s or self._checking.locked() or self._fleet.read_only:
             return
-        self._due_s = time.monotonic() + SWEEP_S
+        self._due_s = self._fleet.clock.monotonic_s() + SWEEP_S
         pairs = _rings(node for node in self._fleet.nodes.values() if _has_several(node))
-        self._sweep = asyncio.create_task(self._probe_all(pairs, time.monotonic() + CHECK_S, _is_free))
+        self._sweep = asyncio.create_task(
+            self._probe_all(pairs, self._fleet.clock.monotonic_s() + CHECK_S, _is_free)
+        )
 
     async def close(self) -> None:
         """End the sweep."""
@@ -50,7 +51,7 @@ class PathProbes:
             raise Refused("busy", "another check is running: `gridctl fabric paths` shows its results")
         async with self._checking:
             await self.close()
-            pairs, end_s = self._pairs(names, to), time.monotonic() + CHECK_S
+            pairs, end_s = self._pairs(names, to), self._fleet.clock.monotonic_s() + CHECK_S
             await self._fleet.poll.poll_now({name for pair in pairs for name in pair})
             pairs = self._pairs(names, to)
             await self._probe_all(pairs, end_s, lambda _: True)
@@ -60,7 +61,7 @@ class PathProbes:
 
     def report(self, names: Collection[str], to: str) -> Fabric:
         """Return what is known of these nodes' paths, without probing."""
-        fleet, now_unix_s = self._fleet, time.time()
+        fleet, now_unix_s = self._fleet, self._fleet.clock.unix_s()
         paths = [
             path
             for a, b in self._pairs(names, to)
@@ -88,7 +89,7 @@ class PathProbes:
             for alike in (_is_idle, _has_several):
                 pairs |= _rings(filter(alike, nodes.values()))
             # Others that were probed lately still count in the ranking of spares.
-            since_unix_s = time.time() - FRESH_S
+            since_unix_s = self._fleet.clock.unix_s() - FRESH_S
             for name in wanted:
                 pairs |= {
                     pair for pair in log.pairs_of(name, nodes) if log.probed_unix_s(pair) > since_unix_s
@@ -103,7 +104,9 @@ class PathProbes:
         in_use: set[str] = set()
 
         async def work() -> None:
-            while time.monotonic() < end_s and (pair := next(filter(in_use.isdisjoint, waiting), None)):
+            while self._fleet.clock.monotonic_s() < end_s and (
+                pair := next(filter(in_use.isdisjoint, waiting), None)
+            ):
                 waiting.remove(pair)
                 in_use.update(pair)
                 node, peer = map(self._fleet.nodes.get, pair)
@@ -115,7 +118,7 @@ class PathProbes:
 
     async def _probe(self, node: Node, peer: Node, *, load: bool) -> None:
         fleet, addresses = self._fleet, addresses_of(peer)
-        paths = fleet.paths.between(node, peer, fleet.policy, time.time())
+        paths = fleet.paths.between(node, peer, fleet.policy, fleet.clock.unix_s())
         skip = [at for at, path in enumerate(paths) if load and not path.works]
         if len(skip) == len(paths):
             return
@@ -125,7 +128,7 @@ class PathProbes:
             readings = await fleet.agents.fabric(node.url, "probe", probe, list[PathReading])
         except AgentError as error:
             readings = [PathReading("unknown", refusal(node, error).text)] * len(addresses)
-        fleet.paths.add(node, peer, readings, time.time(), load=load)
+        fleet.paths.add(node, peer, readings, fleet.clock.unix_s(), load=load)
 
 
 def refusal(node: Node, error: AgentError) -> Refused:

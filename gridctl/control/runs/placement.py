@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import functools
 import math
-import time
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
 
@@ -31,7 +30,7 @@ Candidates = Callable[[Iterable[str]], dict[str, Candidate]]
 
 def node_places(fleet: FleetState, only: Collection[str] | None = None) -> list[Place]:
     """Return the place of every node, or `only` of these, sorted by name."""
-    config, scheduling, now_unix_s = fleet.config, fleet.scheduling, time.time()
+    config, scheduling, now_unix_s = fleet.config, fleet.scheduling, fleet.clock.unix_s()
     nodes = [fleet.nodes[name] for name in sorted(fleet.nodes)]
     switch_by_node = {name: names[-1] for name, names in leaf_switches(fleet).items() if names}
     if only is not None:  # a place depends on the other nodes of its switch and its cooling zone
@@ -58,7 +57,7 @@ def candidates(
 ) -> dict[str, Candidate]:
     """Return a `Candidate` for each of these nodes that has ever answered."""
     forecasts = assessor.forecasts(name for name in names if fleet.nodes[name].status)
-    record, now_unix_s, found = fleet.state.record, time.time(), {}
+    record, now_unix_s, found = fleet.state.record, fleet.clock.unix_s(), {}
     for place in node_places(fleet, forecasts):
         name = place.node
         repaired_h_ago = record.node(name, now_unix_s).repaired_h_ago

@@ -1,7 +1,6 @@
 """What the builders of plans are given, and what they may ask the nodes."""
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
@@ -41,11 +40,6 @@ class Inputs:
 
 #: Returns a digested plan. Raises `Refused`, `AgentRefused` or `AgentUnreachable`.
 Builder = Callable[[Inputs, Request], Awaitable[Plan]]
-
-
-def new_id(prefix: str) -> str:
-    """Return a random id for a plan or an incident."""
-    return f"{prefix}-{secrets.token_hex(4)}"
 
 
 async def snapshot_copies(ops: Operations, job: Job, series: str, nodes: Mapping[str, Node]) -> list[Copy]:

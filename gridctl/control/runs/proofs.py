@@ -4,7 +4,6 @@ Its runs have no incident, and give way to any other run.
 """
 
 import asyncio
-import time
 from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -83,7 +82,7 @@ class Prover:
     async def tick(self) -> None:
         """Raises `Refused` if the journal cannot be written."""
         jobs = {job.name: job for job in self._monitor.jobs if not is_rehearsal(job.name)}
-        now_s = time.monotonic()
+        now_s = self._fleet.clock.monotonic_s()
         self._watches = {name: self._watches.get(name) or _Watch(now_s) for name in jobs}
         for name, rank, why in self._monitor.rank_spikes.take(now_s):
             if (watch := self._watches.get(name)) and self._fleet.policy.auto and now_s >= watch.spike_s:
@@ -114,7 +113,7 @@ class Prover:
 
     def test_rank(self, job: str, rank: int, why: str) -> None:
         """Test a rank's GPU as soon as the job trains and a spare is free."""
-        watch = self._watches.setdefault(job, _Watch(time.monotonic()))
+        watch = self._watches.setdefault(job, _Watch(self._fleet.clock.monotonic_s()))
         watch.spike, watch.next_s = (rank, why), 0.0
 
     def proved(self, job: Job) -> Proved | None:
@@ -148,23 +147,23 @@ class Prover:
 
     def _is_planned(self, job: Job) -> bool:
         """Return whether a person may yet apply a plan of the job, whose spare a proof could take."""
-        plans = self._fleet.state.claims(time.time()).plans
+        plans = self._fleet.state.claims(self._fleet.clock.unix_s()).plans
         return any(plan.job == job.name and plan.moves and plan.who != PROPOSER for plan in plans)
 
     async def _prove(self, job: Job, watch: _Watch, work: _Work) -> None:
         rank, reason, tests_node, control_of, _ = work
-        began_s, spike = time.monotonic(), watch.spike
+        began_s, spike = self._fleet.clock.monotonic_s(), watch.spike
         request = Request(runbook=PROVE, job=job.name, rank=rank.rank, who=PROPOSER, tests_node=tests_node)
         try:
             proof = await self._run(request, reason, is_routine=work.is_routine)
         except (GridctlError, AgentError) as error:
             watch.obstacle = str(error)
             watch.tries += 1
-            watch.next_s = time.monotonic() + backoff_s(watch.tries, RETRY_S, RETRY_MAX_S)
+            watch.next_s = self._fleet.clock.monotonic_s() + backoff_s(watch.tries, RETRY_S, RETRY_MAX_S)
             return
         watch.obstacle, watch.tries = "", 0
         watch.spike = None if spike and reason == spike[1] else watch.spike
-        watch.patrol_s = began_s + (time.monotonic() - began_s) / (
+        watch.patrol_s = began_s + (self._fleet.clock.monotonic_s() - began_s) / (
             self._fleet.policy.proofs.patrol_share or 1
         )
         if suspicion := self._fleet.state.proofs.suspicions.get(control_of):
@@ -192,7 +191,7 @@ class Prover:
 
     def _conclude_without_control(self, jobs: dict[str, Job]) -> None:
         for run, suspicion in list(self._fleet.state.proofs.suspicions.items()):
-            waited_s = time.time() - suspicion.t_unix_s
+            waited_s = self._fleet.clock.unix_s() - suspicion.t_unix_s
             is_gone = suspicion.job not in jobs and waited_s > RETRY_S
             if suspicion.proof.outvoted == "spare" or is_gone or waited_s > CONTROL_WITHIN_S:
                 self._conclude(run, suspicion, None)
@@ -218,7 +217,7 @@ class Prover:
     def _finding(self, run: str, node: str, why: list[str]) -> Finding:
         move = self._plan_of(run).moves[0]
         return Finding(
-            t_unix_s=time.time(),
+            t_unix_s=self._fleet.clock.unix_s(),
             node=node,
             device=f"gpu:{move.gpus[0]}" if node == move.origin and len(move.gpus) == 1 else "node",
             kind=SILENT_CORRUPTION,
@@ -274,8 +273,8 @@ class Prover:
 
     async def _await_parked(self, lent: dict[str, str]) -> None:
         """A runner or a slot parks the next spare by itself, in its own time. `lent`: session -> node."""
-        wanted, until_s = Counter(lent.values()), time.monotonic() + _PARK_S
-        while time.monotonic() < until_s:
+        wanted, until_s = Counter(lent.values()), self._fleet.clock.monotonic_s() + _PARK_S
+        while self._fleet.clock.monotonic_s() < until_s:
             nodes = [node for name, node in self._fleet.nodes.items() if name in wanted and node.status]
             parked = Counter(spare.node for spare in spares(nodes) if spare.state == "parked")
             parks = (n.name for n in nodes if n.reachable and n.status and not n.status.cordoned)

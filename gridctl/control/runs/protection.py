@@ -7,7 +7,6 @@ of them, and they give way to any other run (`RunManager.apply`).
 import asyncio
 import contextlib
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -23,7 +22,7 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.plan_inputs import describe, new_id
+from gridctl.control.runs.plan_inputs import describe
 from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.control.runs.wanted import budget_for, tenant_of, wanted_for
@@ -121,12 +120,12 @@ class Protector:
         self._assessor, self._planner, self._proved = assessor, planner, proved
         self._watches: dict[str, _Watch] = {}
         self._tasks: dict[str, tuple[asyncio.Task[None], set[str]]] = {}  #: job -> its task and nodes
-        self._ticked_s = time.monotonic()
+        self._ticked_s = fleet.clock.monotonic_s()
         assessor.described_bytes = self._described_bytes
 
     async def tick(self) -> None:
         """Raises `Refused` if the journal cannot be written."""
-        fleet, now_s = self._fleet, time.monotonic()
+        fleet, now_s = self._fleet, self._fleet.clock.monotonic_s()
         passed_s, self._ticked_s = now_s - self._ticked_s, now_s
         for name in [name for name, (task, _) in self._tasks.items() if task.done()]:
             self._tasks.pop(name)[0].result()
@@ -134,7 +133,9 @@ class Protector:
             return
         running = {job.name: job for job in self._monitor.jobs if _is_running(job)}
         await self._end_stuck_runs(running)
-        incidents = {i.job: i for i in fleet.state.incidents.recent(time.time()) if i.kind == PROTECTION_LOST}
+        incidents = {
+            i.job: i for i in fleet.state.incidents.recent(fleet.clock.unix_s()) if i.kind == PROTECTION_LOST
+        }
         with_spares, busy = self._with_spares(), self._busy_nodes()
         for job in running.values():
             watch, nodes = self._watch(job), {rank.node for rank in job.ranks}
@@ -173,7 +174,9 @@ class Protector:
             wanted={what: protection.describe(one) for what, one in wanted.items()},
             overhead=budget.overhead(job, budget_for(self._fleet, job), wanted.get(SNAPSHOTS)),
             kill_loss=budget.kill_loss(job),
-            smaller=self._fleet.state.sizes.spans(job.name, time.time() - _SIZES_SHOWN_S, time.time()),
+            smaller=self._fleet.state.sizes.spans(
+                job.name, self._fleet.clock.unix_s() - _SIZES_SHOWN_S, self._fleet.clock.unix_s()
+            ),
             proved=self._proved(job),
             preemption=". ".join(filter(None, (grace_warning(job, home), hold_warning(job, home)))),
             missing=self._missing(job, with_spares) if job.state == "training" else {},
@@ -182,7 +185,7 @@ class Protector:
         )
 
     def _watch(self, job: Job) -> _Watch:
-        watch = self._watches.setdefault(job.name, _Watch(time.monotonic()))
+        watch = self._watches.setdefault(job.name, _Watch(self._fleet.clock.monotonic_s()))
         if watch.sessions.isdisjoint(rank.session for rank in job.ranks):  # a new run may have other code
             watch.described, watch.describe_s, watch.sessions = None, 0.0, _sessions(job)
         return watch
@@ -215,7 +218,7 @@ class Protector:
             name == job.name or nodes & taken for name, (_, taken) in self._tasks.items()
         ):
             return
-        watch, sessions, now_s = self._watch(job), _sessions(job), time.monotonic()
+        watch, sessions, now_s = self._watch(job), _sessions(job), self._fleet.clock.monotonic_s()
         due = {}
         for what, wanted in wanted_for(self._fleet, job).items():
             effort = watch.efforts.get(what)
@@ -237,14 +240,14 @@ class Protector:
                     await self._run(job, what, request, effort)
             except (GridctlError, AgentError) as error:
                 effort.obstacle, effort.tries = str(error), effort.tries + 1
-                effort.next_s = time.monotonic() + backoff_s(effort.tries, RETRY_S, RETRY_MAX_S)
+                effort.next_s = self._fleet.clock.monotonic_s() + backoff_s(effort.tries, RETRY_S, RETRY_MAX_S)
                 if effort.tries > 1:  # the first may well have met a recovery
                     self._note(job, f"{what} of {job.name} are not set yet: {error}", what)
             else:
                 effort.obstacle, effort.tries, effort.failed_runs, effort.reached = "", 0, 0, True
-                effort.next_s = time.monotonic() + self._review_s(job, effort)
+                effort.next_s = self._fleet.clock.monotonic_s() + self._review_s(job, effort)
         if compare:
-            self._watch(job).describe_s = time.monotonic() + REVIEW_S
+            self._watch(job).describe_s = self._fleet.clock.monotonic_s() + REVIEW_S
             with contextlib.suppress(GridctlError, AgentError):
                 await self._describe(job)
 
@@ -293,7 +296,9 @@ class Protector:
         fleet, state = self._fleet, self._fleet.state
         fleet.checks.may_start(job.name)
         nodes = {rank.node for rank in job.ranks}
-        for run, other in state.claims(time.time()).runs.items():  # before a plan is journaled in vain
+        for run, other in state.claims(
+            fleet.clock.unix_s()
+        ).runs.items():  # before a plan is journaled in vain
             if nodes & {other.node, *other.nodes}:
                 raise Refused("busy", f"run {run} has not ended: see `gridctl run show {run}`")
         plan = await self._planner.plan_without_incident(request)
@@ -331,7 +336,7 @@ class Protector:
         return watch.described
 
     def _measures(self, job: Job, report: SessionReport) -> protection.Measures:
-        fleet, now_unix_s = self._fleet, time.time()
+        fleet, now_unix_s = self._fleet, self._fleet.clock.unix_s()
         ranks_on = Counter(rank.node for rank in job.ranks)
         per_day = sum(found.hazard.cumulative(24) for found in self._assessor.forecasts(ranks_on).values())
         last_hour = sum(
@@ -431,7 +436,7 @@ class Protector:
         watch.missing_s = {what: watch.missing_s.get(what, -passed_s) + passed_s for what in missing}
         is_open = last is not None and last.state == "open"
         if not missing and (watch.described or not (watch.had_spare and with_spares)):
-            watch.whole_unix_s = time.time()
+            watch.whole_unix_s = self._fleet.clock.unix_s()
             if last and is_open and not last.reopened_by:
                 close_incident(state, last.id, f"{job.name} lacks no protection any more")
         grace_s = table_for(self._fleet.policy.protect, job.name).grace_s
@@ -445,13 +450,16 @@ class Protector:
             return  # also if a person has closed it during this loss
         head = f"{job.name} has no {' and no '.join(lost)}. "
         title = head + ". ".join(f"{what.capitalize()}: {missing[what]}" for what in lost)
-        name = last.id if last and is_open else new_id("i")
+        name = last.id if last and is_open else self._fleet.state.new_id("i")
         record = IncidentRecord(incident=name, state="open", kind=PROTECTION_LOST, title=title, lacks=lost)
         state.write(replace(record, node="", job=job.name))
 
     def _forget_ended(self, incidents: dict[str, Incident]) -> None:
         """Forget the jobs that have been gone for their grace time, which outlasts a restart."""
-        now_s, still_open = time.monotonic(), {job: i for job, i in incidents.items() if i.state == "open"}
+        now_s, still_open = (
+            self._fleet.clock.monotonic_s(),
+            {job: i for job, i in incidents.items() if i.state == "open"},
+        )
         for name in self._watches.keys() | still_open.keys():
             watch = self._watches.setdefault(name, _Watch(now_s))
             if now_s - watch.seen_s > table_for(self._fleet.policy.protect, name).grace_s:

@@ -3,7 +3,6 @@
 A remark opens no incident, and stops nothing.
 """
 
-import time
 from collections.abc import Iterator
 
 from gridagent.common.plural import plural
@@ -34,14 +33,14 @@ class Remarker:
         self._fleet = fleet
         self._state = fleet.state
         self._monitor = monitor
-        self._since_unix_s = time.time() - _OWED_S  #: no run that has ended before this is news
+        self._since_unix_s = fleet.clock.unix_s() - _OWED_S  #: no run that has ended before this is news
         self._verdicts = 0  #: how many of the journal's verdicts on repeated steps are no news
 
     async def tick(self) -> None:
         """Journal the remarks that are new."""
         if self._fleet.read_only:
             return
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         jobs = {job.name: job for job in self._monitor.jobs if not is_rehearsal(job.name)}
         for job in jobs.values():
             self._note_new_job(job)

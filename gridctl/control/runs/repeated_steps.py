@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -75,7 +74,7 @@ class RepeatedSteps:
     def compare(self, *, is_last: bool = False) -> None:
         """Compare the steps that have arrived. With `is_last`, no more will. Raises `Refused`."""
         newest: dict[str, str] = {}
-        for name, plan in self._moves_since(time.time() - _FOLLOWED_S):
+        for name, plan in self._moves_since(self._fleet.clock.unix_s() - _FOLLOWED_S):
             newest.setdefault(plan.job, name)
         jobs = {job.name: job for job in self._monitor.jobs}
         unsettled = {
@@ -228,7 +227,9 @@ class RepeatedSteps:
     def _report(self, run: Run, plan: Plan) -> None:
         """Nobody is woken if the script's own checkpoint is not exact, since many are not."""
         is_ours = not plan.traits.restarts or _resumes_from_ours(plan)
-        finding = steps_differ_finding(time.time(), run, severity="critical" if is_ours else "warning")
+        finding = steps_differ_finding(
+            self._fleet.clock.unix_s(), run, severity="critical" if is_ours else "warning"
+        )
         self._monitor.report(finding)
         # Retention then keeps a checkpoint from before the run, however long a person needs to decide.
         note = _note(run, "reported", finding.why[0])
@@ -246,7 +247,7 @@ class RepeatedSteps:
                 try:
                     await self._apply(runbook, run, job, incident)
                 except Refused as error:
-                    if error.code in PASSING and time.time() - run.ended_unix_s < _PASSING_S:
+                    if error.code in PASSING and self._fleet.clock.unix_s() - run.ended_unix_s < _PASSING_S:
                         raise
                     refusals.append(error.text)
                 else:
@@ -260,7 +261,7 @@ class RepeatedSteps:
             return "a restart is the last rung"
         if not policy.unattended:
             return 'only auto = "unattended" takes a job further back'
-        for name, earlier in self._moves_since(time.time() - _HOPELESS_S):
+        for name, earlier in self._moves_since(self._fleet.clock.unix_s() - _HOPELESS_S):
             if (
                 earlier.job == job.name
                 and earlier.traits.restarts

@@ -4,8 +4,6 @@ Starting a job with quorum steps is what arms this, not `auto`. A live process i
 """
 
 import asyncio
-import secrets
-import time
 from collections.abc import Iterator
 
 from gridagent.common.backoff import backoff_s
@@ -48,7 +46,7 @@ class ReplicaKeeper:
 
     async def tick(self) -> None:
         """Raises `Refused` if the journal cannot be written."""
-        state, now_s = self._fleet.state, time.monotonic()
+        state, now_s = self._fleet.state, self._fleet.clock.monotonic_s()
         for name in [name for name, task in self._tasks.items() if task.done()]:
             self._tasks.pop(name).result()
         found = {one.key: one for job in self._monitor.jobs for one in absences(job)}
@@ -72,18 +70,22 @@ class ReplicaKeeper:
 
     def _incident(self, key: tuple[str, str]) -> Incident | None:
         """Return the open incident, or one that a person has closed during this absence."""
-        now_unix_s = time.time()
+        now_unix_s = self._fleet.clock.unix_s()
         for incident in self._fleet.state.incidents.recent(now_unix_s):
             if _key(incident) != key:
                 continue
-            during = now_unix_s - incident.closed_unix_s < time.monotonic() - self._since_s[key]
+            during = (
+                now_unix_s - incident.closed_unix_s < self._fleet.clock.monotonic_s() - self._since_s[key]
+            )
             if incident.state == "open" or during or (incident.verdict and incident.kind == LEFT_OUT):
                 return incident
         return None
 
     def _open(self, absence: Absence) -> Incident:
-        name, state = f"i-{secrets.token_hex(4)}", self._fleet.state
-        found = absence.finding(time.time() - (time.monotonic() - self._since_s[absence.key]))
+        name, state = self._fleet.state.new_id("i"), self._fleet.state
+        found = absence.finding(
+            self._fleet.clock.unix_s() - (self._fleet.clock.monotonic_s() - self._since_s[absence.key])
+        )
         open_incident(state, name, found.kind, found.node, found.job, absence.title)
         self._journal(name, found)
         return state.incident(name)
@@ -104,10 +106,12 @@ class ReplicaKeeper:
 
     def _escalate(self, incident: Incident, absence: Absence) -> None:
         """Raise the severity once, which is what gets the incident notified. A stall has its own page."""
-        overdue = time.time() - incident.opened_unix_s >= self._fleet.policy.quorum.notify_after_s
+        overdue = (
+            self._fleet.clock.unix_s() - incident.opened_unix_s >= self._fleet.policy.quorum.notify_after_s
+        )
         why = self._obstacles.get(incident.id)
         if overdue and why and absence.job.state == "training" and len(incident.findings) == 1:
-            self._journal(incident.id, absence.finding(time.time(), why))
+            self._journal(incident.id, absence.finding(self._fleet.clock.unix_s(), why))
 
     async def _try(self, incident: Incident, absence: Absence, for_s: float) -> None:
         state, wait_s = self._fleet.state, RETRY_S
@@ -127,7 +131,7 @@ class ReplicaKeeper:
         finally:
             unused_plans = len(incident.plans) - len(incident.runs)
             pause_s = backoff_s(1 + unused_plans, RETRY_S, 64 * RETRY_S)
-            self._retry_s[incident.id] = time.monotonic() + max(wait_s, pause_s)
+            self._retry_s[incident.id] = self._fleet.clock.monotonic_s() + max(wait_s, pause_s)
 
     def _restraints(self, incident: Incident, absence: Absence, for_s: float) -> Iterator[tuple[str, str]]:
         """Yield (code, text) for what leaves the replica to a person."""
@@ -144,7 +148,7 @@ class ReplicaKeeper:
         tries = sum(
             run.plan.traits.quorum
             and run.plan.who == PROPOSER
-            and abs(time.time() - run.started_unix_s) < HOUR_S
+            and abs(fleet.clock.unix_s() - run.started_unix_s) < HOUR_S
             for run in runs
         )
         if tries >= policy.job_hour:

@@ -1,7 +1,6 @@
 """Build the plan of a restart, also in place of a swap that cannot move a job live."""
 
 import contextlib
-import time
 
 from msgspec.structs import replace
 
@@ -13,7 +12,7 @@ from gridctl.control.fleet.polling.inventory import awaits_test
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.loans import check_lent
-from gridctl.control.runs.plan_inputs import Builder, Inputs, new_id, snapshot_copies
+from gridctl.control.runs.plan_inputs import Builder, Inputs, snapshot_copies
 from gridctl.errors import Refused
 from gridctl.journal.recoveries import LadderRecovery
 from gridctl.model.display.live import Saved
@@ -47,7 +46,7 @@ def launch_on(inputs: Inputs, request: Request) -> Launch | None:
 
 async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     """Start a job again, without the request's node or devices if it names any."""
-    fleet, nodes, now_unix_s = inputs.fleet, inputs.nodes, time.time()
+    fleet, nodes, now_unix_s = inputs.fleet, inputs.nodes, inputs.fleet.clock.unix_s()
     _check_nodes(inputs, request)
     job = JobIndex(nodes.values()).get(request.job)
     launch = _launch(inputs, request, job)
@@ -75,7 +74,9 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
     skips = (job and job.skips) or fleet.state.divergences.skips(launch.job, launch.launched_unix_s)
     spec = await _spec(fleet.agents, launch) if placement.spares else None
     known = fleet.state.incidents.open_for(request.node, launch.job) if request.node else None
-    incident = request.incident or (recovery.incident if recovery else known.id if known else new_id("i"))
+    incident = request.incident or (
+        recovery.incident if recovery else known.id if known else fleet.state.new_id("i")
+    )
     counts = stalled and not (recovery and (recovery.fault.is_outage or recovery.lowering))
     restart = Restart(
         request,
@@ -91,7 +92,7 @@ async def plan_restart(inputs: Inputs, request: Request) -> Plan:
         evidence=_passing_evidence(recovery, launch, job) if request.who == PROPOSER else None,
         gone=fleet.role.lost_nodes(),
     )
-    plan = restart.plan(spec, fleet.policy, (new_id("p"), incident), now_unix_s)
+    plan = restart.plan(spec, fleet.policy, (fleet.state.new_id("p"), incident), now_unix_s)
     return gates.with_digest(adapt_to_drain(plan, fleet.state.incidents.get(incident)))
 
 
@@ -157,7 +158,7 @@ async def _from_snapshots(inputs: Inputs, job: Job, resume: Resume, catalog: Cat
     # A checkpoint that the lost ranks did not finish has the name that the new one would get.
     taken = {one.step for one in catalog.checkpoints if one.epoch == job.epoch}
     copies = [copy for copy in copies if copy.snapshot.step not in taken]
-    found = conversion.choose(job, copies, inputs.nodes, resume.step, time.time())
+    found = conversion.choose(job, copies, inputs.nodes, resume.step, inputs.fleet.clock.unix_s())
     return resume_converted(found, job) if found else resume
 
 

@@ -1,7 +1,5 @@
 """Journal the rollout's settings, disarm `auto` when a criterion trips, and re-arm it for a person."""
 
-import secrets
-
 from msgspec.structs import asdict, replace
 
 from gridctl.assess.rollout import in_share
@@ -51,7 +49,7 @@ def journal_rollout(fleet: KnownFleet) -> None:
     if status.state != "disarmed":
         return
     if not records.incident:
-        name = f"i-{secrets.token_hex(4)}"
+        name = fleet.state.new_id("i")
         state.write(Audit(what="disarm", who=POLICY, incident=name, text=status.why))
     if state.incidents.get(records.incident) is None:
         title = records.why_not_armed(fleet.policy, "", ())

@@ -1,7 +1,6 @@
 """Report slow ranks and jobs. Unattended, try a slow rank on another node, and say whether that helped."""
 
 import asyncio
-import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -55,11 +54,11 @@ class _Spell:
 @dataclass
 class _Watched:
     pace: JobPace
+    counted_s: float
     reported: dict[str, float] = field(default_factory=dict)  #: slow node -> when to try a swap next
     inherited: set[str] = field(default_factory=set)  #: nodes that an earlier controller has reported
     is_slowed: bool = False
     spells: dict[str, _Spell] = field(default_factory=dict)  #: by slow node; "": the job as a whole
-    counted_s: float = field(default_factory=time.monotonic)
     trial: asyncio.Task[None] | None = None
 
 
@@ -86,13 +85,15 @@ class SlowJobs:
             if (watched := self._watched.get(name)) is None:
                 found = filter(None, map(self._incident_on, {rank.node for rank in job.ranks}))
                 nodes = {incident.node for incident in found if incident.job in (name, "")}
-                watched = self._watched[name] = _Watched(self._new_pace(), inherited=nodes)
+                watched = self._watched[name] = _Watched(
+                    self._new_pace(), inherited=nodes, counted_s=self._fleet.clock.monotonic_s()
+                )
             if job.state == "training" and not self._state.run_holding(name):
                 watched.pace.take(job.ranks)
-                _count_loss(watched)
+                _count_loss(watched, self._fleet.clock.monotonic_s())
             else:
                 watched.pace.interrupt()
-            watched.counted_s = time.monotonic()
+            watched.counted_s = self._fleet.clock.monotonic_s()
             self._report(name, watched, watched.pace if job.state != "finished" else self._new_pace())
             self._try_if_due(job, watched)
 
@@ -114,9 +115,9 @@ class SlowJobs:
     def _report(self, job: str, watched: _Watched, pace: JobPace) -> None:
         slow_on = {slow.node: slow for slow in sorted(pace.slow.values(), key=lambda slow: slow.share)}
         for node in slow_on.keys() - watched.reported.keys():
-            watched.reported[node] = time.monotonic() + _LASTING_S
+            watched.reported[node] = self._fleet.clock.monotonic_s() + _LASTING_S
             text = f"{job}: {slow_on[node].text}"
-            self._monitor.report(straggler_finding(time.time(), node, text))
+            self._monitor.report(straggler_finding(self._fleet.clock.unix_s(), node, text))
             if incident := self._incident_on(node):
                 open_incident(self._state, incident.id, STRAGGLER, node, incident.job, text)
                 watched.spells[node] = _Spell(incident.id, f"it was slowed: {slow_on[node].text}")
@@ -130,7 +131,7 @@ class SlowJobs:
             self._monitor.close_condition(node, STRAGGLER_RULE, f"{job} no longer waits for {node}")
         slowed = pace.slowed
         if slowed and not watched.is_slowed:
-            self._monitor.report(_slowed_finding(job, *slowed))
+            self._monitor.report(_slowed_finding(self._fleet.clock.unix_s(), job, *slowed))
             for incident in self._state.incidents.index.open_on("", job):
                 if incident.kind == JOB_SLOW:
                     text = f"its steps took {slowed[1]:.3g} s, up from {slowed[0]:.3g} s"
@@ -149,9 +150,13 @@ class SlowJobs:
         if not self._fleet.policy.unattended or (watched.trial and not watched.trial.done()):
             return
         slow = max(watched.pace.slow.values(), key=lambda slow: slow.share, default=None)
-        if slow is None or time.monotonic() < watched.reported[slow.node] or job.state != "training":
+        if (
+            slow is None
+            or self._fleet.clock.monotonic_s() < watched.reported[slow.node]
+            or job.state != "training"
+        ):
             return
-        watched.reported[slow.node] = time.monotonic() + _RETRY_S
+        watched.reported[slow.node] = self._fleet.clock.monotonic_s() + _RETRY_S
         watched.trial = asyncio.create_task(self._try_elsewhere(job.name, slow, watched.pace))
 
     def _key(self, what: str, job: str, rank: int) -> tuple[str, str, str, int, int]:
@@ -215,8 +220,8 @@ class SlowJobs:
     async def _has_moved(self, plan: Plan, pace: JobPace) -> bool:
         """Wait for the plan's run, and then until the job's new pace is known."""
         run = self._run_of(plan)
-        until_s, windows = time.monotonic() + _RESULT_S_MAX, pace.windows
-        while run and time.monotonic() < until_s:
+        until_s, windows = self._fleet.clock.monotonic_s() + _RESULT_S_MAX, pace.windows
+        while run and self._fleet.clock.monotonic_s() < until_s:
             await asyncio.sleep(_POLL_S)
             if (state := self._state.run(run).state) in ENDS and state != "done":
                 return False
@@ -233,7 +238,7 @@ class SlowJobs:
             await self._runs.uncordon(plan.node, Gate(who=POLICY, reason=why, yes=True), repaired=False)
 
 
-def _count_loss(watched: _Watched) -> None:
+def _count_loss(watched: _Watched, now_s: float) -> None:
     """The job waits only for its slowest rank, so the time since the last tick counts for one spell."""
     shares = {
         slow.node: slow.share for slow in sorted(watched.pace.slow.values(), key=lambda slow: slow.share)
@@ -242,7 +247,7 @@ def _count_loss(watched: _Watched) -> None:
         shares[""] = 1 - slowed[0] / slowed[1]
     node = max(shares, key=shares.__getitem__, default=None)
     if node is not None and node in watched.spells:
-        watched.spells[node].lost_s += shares[node] * (time.monotonic() - watched.counted_s)
+        watched.spells[node].lost_s += shares[node] * (now_s - watched.counted_s)
 
 
 def _check_pays(plan: Plan, slow: Slow) -> None:
@@ -256,7 +261,7 @@ def _check_pays(plan: Plan, slow: Slow) -> None:
         raise Refused("not-now", f"it would cost {cost_s:.0f} s, which takes more than an hour to gain back")
 
 
-def _slowed_finding(job: str, usual_s: float, now_s: float) -> Finding:
+def _slowed_finding(now_unix_s: float, job: str, usual_s: float, now_s: float) -> Finding:
     why = f"steps of {job} take {now_s:.3g} s, up from {usual_s:.3g} s, and no rank stands out"
     advice = "look at what all ranks share, such as storage, the network or the batch size"
-    return job_warning(time.time(), job, f"{why}: {advice}", kind=JOB_SLOW, rule=_JOB_SLOW_RULE)
+    return job_warning(now_unix_s, job, f"{why}: {advice}", kind=JOB_SLOW, rule=_JOB_SLOW_RULE)

@@ -1,6 +1,5 @@
 """Release the key of a fetched snapshot to the node whose rank will load it."""
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -50,7 +49,7 @@ async def unlock(
     attestation = await admission.admit_key(
         fleet, call.node, asked.offer, f"the key of {snapshot.name}", {"run": run, "who": who}
     )
-    terms = Terms(asked.offer, call.node, tenant, snapshot.name, time.time() + _VALID_S, attestation)
+    terms = Terms(asked.offer, call.node, tenant, snapshot.name, fleet.clock.unix_s() + _VALID_S, attestation)
     record = Audit.of(terms, what="key-release", rank=snapshot.rank, snapshot=True)
     record = replace(
         record, who=who, reason=fleet.state.reasons.get(run, ""), id=snapshot.name, run=run, job=call.job

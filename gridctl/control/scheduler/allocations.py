@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterator
 
 from gridctl.common.skipping import skip_if_refused
@@ -51,7 +50,7 @@ class Allocations:
 
     async def tick(self, jobs: list[Job]) -> None:
         """Ask in the background about those that are new or due, or whose job is disturbed."""
-        now_s = time.monotonic()
+        now_s = self._poll.clock.monotonic_s()
         used = set(self._used(jobs))
         self._stalls = {j.name: self._stalls[j.name] for j in jobs if j.name in self._stalls}
         for name in [name for name, at_s in self._asked_s.items() if now_s - at_s > _KEPT_S]:
@@ -102,7 +101,7 @@ class Allocations:
         """Return whether a job's stall is, or may yet turn out to be, only its end."""
         dead = frozenset(rank.session for rank in job.ranks if rank.state not in ACTIVE_STATES)
         seat = lifetimes.home_of(job)
-        now_s = time.monotonic()
+        now_s = self._poll.clock.monotonic_s()
         if job.name not in self._stalls or self._stalls[job.name][0] != dead:
             self._stalls[job.name] = dead, now_s
             if seat and self._has_scheduler:
@@ -136,7 +135,7 @@ class Allocations:
         return task
 
     async def _read(self, ids: set[str]) -> None:
-        began_s = time.monotonic()
+        began_s = self._poll.clock.monotonic_s()
         try:
             found = await self._schedulers.allocations(ids)
         except GridctlError as error:

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
@@ -91,9 +90,9 @@ class Schedulers:
                 for name, node in fleet.nodes.items()
                 if node.status and is_due(fleet, scheduler.name, name) and not fleet.read_only
             }
-            if due != sync.due or time.monotonic() > sync.next_s:
+            if due != sync.due or fleet.clock.monotonic_s() > sync.next_s:
                 sync.due = due
-                sync.next_s = time.monotonic() + _POLL_S
+                sync.next_s = fleet.clock.monotonic_s() + _POLL_S
                 sync.task = asyncio.create_task(self._sync(scheduler, sync))
 
     async def close(self) -> None:

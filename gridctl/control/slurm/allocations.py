@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import time
 from collections import Counter
 from functools import partial
 
@@ -72,7 +71,7 @@ async def await_spares(fleet: FleetState, slurm: Slurm, older: set[int]) -> str:
 
     Raises `Refused` if one of them has ended.
     """
-    until_s = time.monotonic() + _PARK_S
+    until_s = fleet.clock.monotonic_s() + _PARK_S
     while True:
         ours = (job for job in await slurm.jobs() if job.id not in older and job.user_id == slurm.user_id)
         new = {job.name.removeprefix(POOL): job for job in ours if job.name.startswith(POOL)}
@@ -85,7 +84,7 @@ async def await_spares(fleet: FleetState, slurm: Slurm, older: set[int]) -> str:
         nodes = await fleet.poll.poll_now(set(new))
         parked = {(spare.node, spare.seat.allocation) for spare in spares(nodes.values())}
         late = [name for name, job in new.items() if (name, str(job.id)) not in parked]
-        if not late or time.monotonic() > until_s:
+        if not late or fleet.clock.monotonic_s() > until_s:
             return f"{compress(late)}: no spare is parked yet, see `gridctl spares`" if late else ""
         await asyncio.sleep(_POLL_S)
 

@@ -1,7 +1,6 @@
 """A node's agent, with the real table of sessions, lease and dispatcher; and the connections to it."""
 
 import asyncio
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gridagent import wire
 from gridagent.common.local.agent_link import LinkError
+from gridagent.common.local.framing import Unframer
 from gridagent.errors import OpFailed, Refused
 from gridagent.node.api import BODY_BYTES_MAX
 from gridagent.node.checkpoint import keys
@@ -35,10 +35,10 @@ _OFFER = keys.public_key_hex(X25519PrivateKey.from_private_bytes(bytes(32)))
 _NOTHING = SimpleNamespace(see=lambda _: None, note=lambda *_: None)
 
 
-class NoAccounts:
+class _NoAccounts:
     """Takes the place of the files in which an agent keeps its users' exits and marks."""
 
-    def __init__(self, _path) -> None:
+    def __init__(self) -> None:
         self._account = SimpleNamespace(exits=_NOTHING, mark=lambda _: "", socket=None)
 
     def of(self, _guest, _socket=None):
@@ -55,7 +55,7 @@ class Spool:
 
     def append(self, kind: str, values: dict, t_unix_s: float = 0.0) -> None:
         seq = len(self.records) + 1
-        t_unix_s = t_unix_s or time.time()
+        t_unix_s = t_unix_s or CLOCK.unix_s()
         record = wire.StreamRecord(seq=seq, boot="b", t_unix_s=t_unix_s, node=self._node, kind=kind, v=values)
         self.records.append(record)
 
@@ -80,10 +80,18 @@ class Agent:
         self.calls: set[asyncio.Future] = set()
         self._beats = 0
         launches = SimpleNamespace(take=lambda *_: None, get=lambda *_: None, forget=lambda _: None)
-        self.sessions = Sessions(home / "socket", self.spool, launches, None, successor=bool(before))
-        self._lease = Lease(home / "lease")
+        self.sessions = Sessions(
+            home / "socket",
+            self.spool,
+            launches,
+            None,
+            successor=bool(before),
+            accounts=_NoAccounts(),
+            clock=CLOCK,
+        )
+        self._lease = Lease(home / "lease", CLOCK.monotonic_s, CLOCK.unix_s)
         self._cordons = Cordons(home / "cordon")
-        log = OpLog(home / "ops")
+        log = OpLog(home / "ops", CLOCK)
         effects = {
             **dict.fromkeys(RELAYED, Relay(self.sessions, Handovers(log, machine.name))),
             **dict.fromkeys(runners.KINDS, runners.ToRunner(self.sessions)),
@@ -100,7 +108,7 @@ class Agent:
         return f"https://{self.machine.name}:1"
 
     def serve(self) -> None:
-        time.sleep(_START_S)
+        CLOCK.sleep(_START_S)
         (self._home / "url").write_text(self.url)
         self.machine.agent = self
         self.links = [link for link in self.links if link.process.status is None]
@@ -126,7 +134,7 @@ class Agent:
             serial=self.machine.name,
             boot_id="b",
             version=__version__,
-            now_unix_s=time.time(),
+            now_unix_s=CLOCK.unix_s(),
             request_bytes_max=BODY_BYTES_MAX,
             sources=[],
             cordoned=bool(cordon.owner),
@@ -197,10 +205,13 @@ class _Call(asyncio.Future):
 
 
 class Network:
-    """Takes the place of the controller's HTTPS client."""
+    """The controller's `Transport`."""
 
     def __init__(self, machines: dict[str, Machine]) -> None:
         self._machines = machines
+
+    async def close(self) -> None:
+        """No connection is kept."""
 
     async def _connect(self, url: str) -> Agent:
         machine = self._machines[url.split("/")[2].partition(":")[0]]
@@ -252,15 +263,15 @@ class Network:
         own = CLOCK.process.machine
         loop = asyncio.get_running_loop()
         seq = position.after
-        heard_s = time.monotonic()
+        heard_s = CLOCK.monotonic_s()
         while agent.process.status is None or agent.machine.is_silent:
             if own.reaches(agent.machine, AGENT) and not agent.process.is_stopped:
-                heard_s = time.monotonic()
+                heard_s = CLOCK.monotonic_s()
                 agent.beat()
                 records = agent.spool.records[seq:]
                 seq += len(records)
                 yield Unpacked(records, seq, heard_s, agent.status())
-            elif time.monotonic() - heard_s > 60:
+            elif CLOCK.monotonic_s() - heard_s > 60:
                 break
             agent.spool.readers.append(news := loop.create_future())
             timer = loop.call_later(STATUS_S, _finish, news, None)
@@ -293,7 +304,7 @@ class Link:
 
     def _register(self) -> None:
         while (agent := self.process.machine.agent) is None:
-            time.sleep(0.5)
+            CLOCK.sleep(0.5)
         agent.links.append(self)
         self.connect()
 
@@ -328,13 +339,14 @@ class Link:
         if self.connected.is_set():
             self.connected.clear()
             self._session.writer = None
-            self._session.lost_since_s = time.monotonic()
+            self._session.lost_since_s = CLOCK.monotonic_s()
             if not self._session.ended:
                 self._agent.sessions._end(self._session, "lost", "its process is gone")
 
     # What the agent's table of sessions calls.
 
-    def write(self, command: wire.Command) -> None:
+    def write(self, frame: bytes) -> None:
+        [command] = Unframer(at_agent=False).feed(frame)
         thread = Thread(self._execute, [command], self.process)
         self._commands = [*(one for one in self._commands if one.is_alive()), thread]
         thread.start()

@@ -61,6 +61,10 @@ class Clock:
         thread.start()
         return thread
 
+    def token_hex(self, size_bytes: int) -> str:
+        """As `secrets.token_hex`, but it follows from the seed."""
+        return random.randbytes(size_bytes).hex()
+
     def adopt_main_thread(self, process: "Process") -> None:
         self.thread = Thread(process=process)
         self.thread.stack = getcurrent()
@@ -256,7 +260,7 @@ class Process:
         if self.status is not None:
             return
         self.status = status
-        self.ended_s = time.monotonic()
+        self.ended_s = CLOCK.now_s
         for work in self.on_exit:
             work()
         for child in self.children:
@@ -309,6 +313,9 @@ class Loop(asyncio.BaseEventLoop):
         self._sleeper: Thread | None = None
         self._turns = 0
         self.set_task_factory(lambda loop, work, **options: _Task(work, loop=loop, **options))
+
+    def time(self) -> float:
+        return CLOCK.now_s
 
     def run_forever(self) -> None:
         thread = CLOCK.thread

@@ -2,7 +2,6 @@
 
 import contextlib
 import secrets
-import time
 from pathlib import Path
 
 from gridagent.wire.levels import CHECKPOINT, RESTART
@@ -18,7 +17,7 @@ from gridctl.launch.records import Applicant
 from gridctl.launch.request import Master, Place
 from gridctl.launch.script import Script as Command
 from support.simulation import keeping, seams
-from support.simulation.clock import Process
+from support.simulation.clock import CLOCK, Process
 from support.simulation.keeping import BUCKET, FOLDER, NODE
 from support.simulation.machine import LOG, Machine, Volume
 from support.simulation.script import SESSION, Script, Training
@@ -84,9 +83,9 @@ class Job:
 
     def wait(self, length_s: float) -> None:
         """Let time pass, unless the job ends first."""
-        until_s = time.monotonic() + length_s
-        while not self.has_ended and (left_s := until_s - time.monotonic()) > 0:
-            time.sleep(min(left_s, 10.0))
+        until_s = CLOCK.monotonic_s() + length_s
+        while not self.has_ended and (left_s := until_s - CLOCK.monotonic_s()) > 0:
+            CLOCK.sleep(min(left_s, 10.0))
 
     def members(self) -> list[Machine]:
         """Return the machines whose launchers run."""
@@ -102,7 +101,7 @@ class Job:
         return found
 
     def _note_exit(self, machine: Machine) -> None:
-        machine.left_s = time.monotonic()
+        machine.left_s = CLOCK.monotonic_s()
         LOG.note(f"the launcher on {machine.name} exits with {machine.launcher.status}")
         if not any(one.name in self.seated for one in self.members()):
             self.has_ended = True
@@ -158,7 +157,7 @@ class Job:
             LOG.note(f"cannot join: {error}")
             return 1
         self.seated.add(machine.name)
-        machine.seated_s = time.monotonic()
+        machine.seated_s = CLOCK.monotonic_s()
         ending = node.run()
         LOG.note(f"ends: {ending.verdict}: {ending.why}")
         self.last_lines += ending.digest[:1]

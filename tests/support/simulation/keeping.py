@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import random
-import time
 from types import SimpleNamespace
 
 from gridctl.common import folder_log
@@ -44,9 +43,9 @@ class _Connection:
         self.peer._has_news.set()
 
     def recv(self, size_bytes: int) -> bytes:
-        until_s = time.monotonic() + self._timeout_s
+        until_s = CLOCK.monotonic_s() + self._timeout_s
         peer = self.peer
-        while (left_s := until_s - time.monotonic()) > 0:
+        while (left_s := until_s - CLOCK.monotonic_s()) > 0:
             is_reached = _gets_answers(self.process.machine, peer.process.machine)
             if is_reached and (self._unread or peer._is_closed or peer.process.status is not None):
                 data = self._unread[:size_bytes]
@@ -86,7 +85,7 @@ def _replace_network(machines: dict[str, Machine]) -> None:
 
     def connect(name: str, port: int) -> channel.Channel:
         if not _gets_answers(CLOCK.process.machine, machines[name]):
-            time.sleep(channel.TIMEOUT_S)
+            CLOCK.sleep(channel.TIMEOUT_S)
             raise TimeoutError("timed out")
         process, identity, serve = listeners.get((name, port), (None, None, None))
         if process is None or process.status is not None:
@@ -123,12 +122,12 @@ class Bucket:
         return request
 
     def _travel(self) -> None:
-        until_s = time.monotonic() + folder_log._TIMEOUT_S
-        time.sleep(_REQUEST_S)
+        until_s = CLOCK.monotonic_s() + folder_log._TIMEOUT_S
+        CLOCK.sleep(_REQUEST_S)
         while self.stalls or RANKS in CLOCK.process.machine.cuts:
-            if time.monotonic() > until_s:
+            if CLOCK.monotonic_s() > until_s:
                 raise TimeoutError("the bucket does not answer")
-            time.sleep(_RETRANSMIT_S)
+            CLOCK.sleep(_RETRANSMIT_S)
 
 
 def _in_turn(*_):

@@ -2,9 +2,10 @@
 
 import errno
 import os
-import time
+from pathlib import Path
 
-from support.simulation.clock import CLOCK, Event
+from gridctl.common import shared_files
+from support.simulation.clock import BEGIN_S, CLOCK, Event
 
 #: What a link carries. The first two share the control network, and the ranks may have a faster one.
 AGENT, RUNNERS, RANKS = "agent", "runners", "ranks"
@@ -77,6 +78,42 @@ def own_mount() -> Mount:
     return CLOCK.process.machine.mount
 
 
+class MountedFolder:
+    """The `shared_files.Folder` of all machines. The files are real, behind the mount of whoever calls."""
+
+    now_unix_s = staticmethod(shared_files.now_unix_s)
+
+    def __init__(self) -> None:
+        self._began_s: dict[str, float] = {}  #: by a start's number
+
+    def names(self, folder: Path) -> list[str]:
+        own_mount().read()
+        return shared_files.names(folder)
+
+    def newest(self, folder: Path) -> int:
+        own_mount().read()
+        return shared_files.newest(folder)
+
+    def read(self, path: Path, kind):
+        own_mount().read()
+        return shared_files.read(path, kind)
+
+    def age_s(self, start_file: Path, _folder: Path) -> float:
+        """The real clock dates the files. So a start is as old as its first leader's question."""
+        return CLOCK.now_s - self._began_s.setdefault(start_file.parent.name, CLOCK.now_s)
+
+    def claim(self, path: Path, record) -> bool:
+        own_mount().write(grows=not os.path.exists(path))
+        return shared_files.claim(path, record)
+
+    def overwrite(self, path: Path, record) -> None:
+        own_mount().write(grows=not os.path.exists(path))
+        shared_files.overwrite(path, record)
+
+    def check_room(self, _path: Path, _size_bytes: int) -> None:
+        own_mount().write(grows=True)
+
+
 class Log:
     """What has happened, in order. Two runs of a seed write the same lines."""
 
@@ -84,7 +121,7 @@ class Log:
         self.lines: list[str] = []
 
     def note(self, text: str) -> None:
-        self.lines.append(f"{time.monotonic() - 1000:8.2f} {CLOCK.process.name}: {text}")
+        self.lines.append(f"{CLOCK.now_s - BEGIN_S:8.2f} {CLOCK.process.name}: {text}")
 
 
 LOG = Log()

@@ -8,20 +8,18 @@ import random
 import secrets
 import signal
 import socket
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
 
 from gridagent.common import journal
-from gridagent.node.sessions import server
+from gridagent.inject.gridagent_levels import script_checkpoints
 from gridagent.wire.runner import STATE_PIPE
 from gridctl.client import routes
 from gridctl.common import shared_files
 from gridctl.control import in_folder
-from gridctl.control.fleet import state as fleet_state
-from gridctl.control.fleet.polling import lag
+from gridctl.control.fleet.ports import Ports
 from gridctl.control.incidents import digests
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.home import Home
@@ -38,12 +36,11 @@ from gridctl.launch import (
 )
 from gridctl.launch import main as launch
 from gridctl.model.fleet import jobs
-from gridctl.ports.agents import READ_S, Agents
-from gridctl.trust import Authority
-from support.simulation.agent import Agent, Network, NoAccounts
+from gridctl.ports.agents import READ_S
+from support.simulation.agent import Agent, Network
 from support.simulation.clock import CLOCK, THREADING, Future, Loop, Process
-from support.simulation.machine import LOG, Machine, own_mount
-from support.simulation.runner import run_runner
+from support.simulation.machine import LOG, Machine, MountedFolder, own_mount
+from support.simulation.runner import replace_in_runner, run_runner
 from support.simulation.script import Training
 
 _CONTROLLER_START_S = 1.5
@@ -66,6 +63,7 @@ class World:
     def __init__(self, folder: Path, training: Training) -> None:
         self.folder = folder
         self.training = training
+        self.files = MountedFolder()
         self.machines: dict[str, Machine] = {}
         self.listeners = {}  #: the runners' ports
         self.controllers: dict[Path, ControllerProcess] = {}  #: by socket
@@ -87,7 +85,7 @@ def install(world: World, seed: int) -> None:
     _replace_system()
     _replace_folder(world)
     _replace_in_launcher(world)
-    _replace_in_controller(world)
+    replace_in_runner(world)
 
 
 def _seed_all(seed: int) -> None:
@@ -135,26 +133,21 @@ def _date_starts() -> None:
     began_s: dict[int, float] = {}
 
     def start_file(job, number: int):
-        age_s = time.monotonic() - began_s.setdefault(number, time.monotonic())
+        age_s = CLOCK.monotonic_s() - began_s.setdefault(number, CLOCK.monotonic_s())
         return SimpleNamespace(stat=lambda: SimpleNamespace(st_mtime=job.terms.stat().st_mtime - age_s))
 
     reporter.start_file = start_file
 
 
 def _replace_folder(world: World) -> None:
-    def before_record(writer: journal.Journal, line: bytes) -> None:
-        if writer.directory.name == "journal":  # and not an agent's own, which is on its disk
-            own_mount().write(grows=True)
-            record = msgspec.json.decode(line)
-            data = record["data"]
-            words = (data.get(key) for key in ("what", "step", "state", "title", "text", "why"))
-            LOG.note(f"journal: {record['kind']} {' '.join(str(word) for word in words if word)}"[:330])
-            world.on_record()
+    def before_scan(_folder: str) -> None:
+        own_mount().read()
+        CLOCK.sleep(0.01)  # by which the runner paces its scans
 
     _through_mount(shared_files, "names", lambda *_: own_mount().read())
     _through_mount(shared_files, "read", lambda *_: own_mount().read())
     _through_mount(shared_files, "_write", lambda path, *_: own_mount().write(grows=not os.path.exists(path)))
-    _through_mount(journal.Journal, "_write", before_record)
+    _through_mount(script_checkpoints, "_entries", before_scan)
     _date_starts()
     real_check = space.SpaceCheck.__init__
 
@@ -217,17 +210,15 @@ def _replace_in_launcher(world: World) -> None:
     def start_runner(command, *, env, pass_fds, **_) -> Process:
         pipe = os.dup(pass_fds[0])
         environ = {**env, STATE_PIPE: str(pipe)}
-        process = Process("runner", CLOCK.process.machine, lambda: run_runner(command, world), environ)
+        process = Process(
+            "runner", CLOCK.process.machine, lambda: run_runner(command, world.training), environ
+        )
         process.on_exit.append(lambda: os.close(pipe))
         return process
 
     def select(_readers, _writers, _errors, timeout_s):
         CLOCK.process.wait_for_news(timeout_s)
         return [], [], []
-
-    def write_trust(_authority, folder: Path, *_) -> None:
-        folder.mkdir(exist_ok=True)
-        (folder / "node.crt").touch()
 
     node.Scratch = make_scratch
     node.OutputCopy = _stub(close=_nothing)
@@ -238,11 +229,27 @@ def _replace_in_launcher(world: World) -> None:
     node.select = SimpleNamespace(select=select)
     runners.subprocess = SimpleNamespace(Popen=start_runner)
     parts.Daemon = lambda *args: _Daemon(world, *args)
-    Authority.write_own_node = write_trust
     own_controller.OwnController._client = lambda self: _client(world, self._part.home)
 
 
 # --------------------------------------------------------------------------------------------- the controller
+
+
+class _Journal(journal.Journal):
+    """The controller's, in the job's folder."""
+
+    def __init__(self, world: World, *args) -> None:
+        self._world = world
+        super().__init__(*args)
+
+    def _write(self, line: bytes) -> None:
+        own_mount().write(grows=True)
+        record = msgspec.json.decode(line)
+        data = record["data"]
+        words = (data.get(key) for key in ("what", "step", "state", "title", "text", "why"))
+        LOG.note(f"journal: {record['kind']} {' '.join(str(word) for word in words if word)}"[:330])
+        self._world.on_record()
+        super()._write(line)
 
 
 class _Controller(in_folder.JobController):
@@ -260,12 +267,19 @@ class ControllerProcess:
         self.loop = Loop()
         self.stop = asyncio.Event()
         self.controller: _Controller | None = None  #: once it listens
-        self._home = Home(folder, folder, socket_file=socket_file)
+        self._home = Home(folder, folder, socket_file=socket_file, files=world.files)
+        self._ports = Ports(
+            clock=CLOCK,
+            token_hex=CLOCK.token_hex,
+            transport=lambda *_: Network(world.machines),
+            open_journal=lambda *args: _Journal(world, *args),
+            lag_tick_s=1.0,  # at its own rate, that measurement would be a tenth of all wake-ups
+        )
         self.process = Process(f"controller {term}", CLOCK.process.machine, self._main)
         world.controllers[socket_file] = self
 
     def _main(self) -> int:
-        time.sleep(_CONTROLLER_START_S)
+        CLOCK.sleep(_CONTROLLER_START_S)
         try:
             self.loop.run_until_complete(self._serve())
         except (GridctlError, journal.JournalError, OSError) as error:
@@ -275,7 +289,7 @@ class ControllerProcess:
 
     async def _serve(self) -> None:
         own_mount().write(grows=True)  # it copies the journal's last segment
-        controller = _Controller(self._home, self._home.job, self.term)
+        controller = _Controller(self._home, self._home.job, self.term, self._ports)
         controller.archiver.start = controller.assessor.tick = _nothing  # no recovery depends on either
         try:
             await controller.start()
@@ -312,7 +326,7 @@ def _client(world: World, home: Home):
             id(routes.JOBS): lambda fleet: jobs(fleet.nodes.values()),
             id(routes.STEPS): lambda fleet: fleet.steps.newest(name),
             id(routes.DIGEST): lambda fleet: digests.gather(
-                fleet, time.time() - last_s, time.time(), time.time()
+                fleet, CLOCK.unix_s() - last_s, CLOCK.unix_s(), CLOCK.unix_s()
             ),
         }
         return process.ask(lambda controller: questions[id(route)](controller.fleet), READ_S)
@@ -329,15 +343,3 @@ def _client(world: World, home: Home):
     process = world.controllers[home.socket]
     with contextlib.suppress(GridctlError):
         yield SimpleNamespace(request=request, view=view, call=call)
-
-
-def _replace_in_controller(world: World) -> None:
-    server.Accounts = NoAccounts
-    server.frame = lambda command: command
-    lag.TICK_S = 1.0  # at its own rate, that measurement would be a tenth of all wake-ups
-    network = Network(world.machines)
-    Agents._call = staticmethod(network.call)
-    Agents.stream = staticmethod(network.stream)
-    fleet_state.TlsIdentity = _stub(
-        context=None, certificate_problem=str, read_only_reason="", reload=_nothing
-    )

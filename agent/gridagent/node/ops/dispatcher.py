@@ -1,7 +1,6 @@
 """Dispatch operations: check, journal, run, journal the result. One event loop orders them all."""
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,6 +9,7 @@ from msgspec.structs import replace
 
 from gridagent.common.log_level import trace_log
 from gridagent.errors import OpFailed, Refused
+from gridagent.job.ports import Clock
 from gridagent.node.ops import Effect
 from gridagent.node.ops.freeze import Freezes
 from gridagent.node.ops.lease import Lease
@@ -60,7 +60,8 @@ _ENDS_RANKS = frozenset({"runner.stop", "runner.end"})
 class Hold:
     """The run that holds the node, from its first handover operation until it releases it or times out."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self.run = ""
         self._until_s = 0.0
         self._ended_runs: deque[str] = deque(maxlen=ENDED_RUNS_MAX)  #: runs that have ended
@@ -81,7 +82,7 @@ class Hold:
                 self.run = ""
         elif kind.startswith("handover.") or kind == "node.reset":
             self.run = run
-            self._until_s = time.monotonic() + HOLD_S - age_s
+            self._until_s = self._clock.monotonic_s() + HOLD_S - age_s
 
     def check(self, request: OpRequest, running: Iterable[Entry]) -> None:
         """Raise `Refused` if another run holds the node, or if this run has ended.
@@ -103,7 +104,7 @@ class Hold:
         others = [e for e in others if not (e.request.kind in waits and e.request.run in self._ended_runs)]
         if request.kind in _ENDS_RANKS:
             others = [e for e in others if e.request.kind not in _RESTORES]
-        held = self.run if time.monotonic() < self._until_s else ""
+        held = self.run if self._clock.monotonic_s() < self._until_s else ""
         if others or held not in ("", request.run):
             run = others[0].request.run if others else held
             text = f"run {run} holds this node; wait for it to finish, abort it, or end it with run.end"
@@ -144,9 +145,9 @@ class Dispatcher:
         self._allow_damage = allow_damage
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._progress: dict[str, Progress] = {}  #: of the running operations
-        self._hold = Hold()
+        self._hold = Hold(log.clock)
         self._stopping = False
-        now_unix_s = time.time()
+        now_unix_s = log.clock.unix_s()
         for entry in log.entries.values():
             last_unix_s = max(entry.status.t_unix_s, entry.t_end_unix_s)
             self._hold.update(entry, max(0.0, now_unix_s - last_unix_s))  # the clock may have been set back

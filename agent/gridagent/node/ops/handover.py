@@ -5,7 +5,6 @@ only between processes of one handover, and only with the node whose certificate
 """
 
 import asyncio
-import time
 from collections.abc import Iterable
 from typing import Any
 from weakref import WeakValueDictionary
@@ -236,16 +235,17 @@ class Handovers:
 
     def __init__(self, log: OpLog, node: str) -> None:
         self._node = node
+        self._clock = log.clock
         self._rosters: dict[str, _Roster] = {}  #: by handover
         self._owners: dict[str, str] = {}  #: spare's session -> the handover it was specialised for
         self._pinned: dict[tuple[str, str], str] = {}  #: by handover and target; expiry would admit any key
         for entry in log.entries.values():
             # Use the wall clock only for the time before this agent started; it may have been set back.
-            self.remember(entry.request, max(0.0, time.time() - entry.status.t_unix_s))
+            self.remember(entry.request, max(0.0, self._clock.unix_s() - entry.status.t_unix_s))
 
     def remember(self, request: OpRequest, age_s: float = 0.0) -> None:
         """Record a handover's members until their TTL expires, a spare's handover, or a pinned key."""
-        now_s = time.monotonic()
+        now_s = self._clock.monotonic_s()
         self._rosters = {key: known for key, known in self._rosters.items() if known.until_s > now_s}
         if request.kind in (
             "handover.startup",
@@ -310,14 +310,16 @@ class Handovers:
 
     def _roster(self, handover: str) -> _Roster:
         roster = self._rosters.get(handover)
-        return roster if roster and roster.until_s > time.monotonic() else _Roster()
+        return roster if roster and roster.until_s > self._clock.monotonic_s() else _Roster()
 
 
 async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
     """Forward a `MeetRequest` to the local session. Raises `OpFailed` or `Refused`."""
-    until_s = time.monotonic() + meet_deadline_s(_live_session(request.to_session, sessions).world_size)
+    until_s = sessions.clock.monotonic_s() + meet_deadline_s(
+        _live_session(request.to_session, sessions).world_size
+    )
     async with _turns.setdefault((request.to_session, request.handover), asyncio.Semaphore(MEETS_AT_ONCE)):
-        if (left_s := until_s - time.monotonic()) <= 0:
+        if (left_s := until_s - sessions.clock.monotonic_s()) <= 0:
             raise OpFailed(f"session {request.to_session} did not answer earlier key exchanges in time")
         value = await sessions.command(request.to_session, "meet", plain(request), left_s)
     try:

@@ -10,9 +10,11 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.common.host.reserve import with_reserve
 from gridagent.common.journal import Journal, JournalError, JournalFull, read, verify
 from gridagent.errors import ConfigError, Refused
+from gridagent.job.ports import Clock
 from gridagent.wire import OpRequest, OpStatus, plain
 
 #: Operations that no recovery needs. On a full disk they are refused, and leave the reserve alone.
@@ -35,9 +37,10 @@ class OpLog:
     inspection can show whether it took effect.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.clock = clock  #: of its entries
         self._home = folder.parent
-        self._journal = with_reserve(self._home, lambda: Journal(folder))
+        self._journal = with_reserve(self._home, lambda: Journal(folder, clock.unix_s))
         self.entries: dict[str, Entry] = {}
         found = verify(folder)
         if not found.ok:

@@ -1,7 +1,6 @@
 """The deadline of a running operation, which its progress extends: see `wire/deadlines.py`."""
 
 import asyncio
-import time
 from contextvars import ContextVar
 
 from gridagent.wire import allowed_s
@@ -18,18 +17,19 @@ class Progress:
         self.text = ""
         self.allowed_s = self._deadline_s = deadline_s
         self.timeout = asyncio.timeout(deadline_s + GRACE_S)
-        self._began_s = time.monotonic()
+        self._loop = asyncio.get_running_loop()  #: on whose clock `timeout` runs
+        self._began_s = self._loop.time()
 
     @property
     def left_s(self) -> float:
-        return self._began_s + self.allowed_s - time.monotonic()
+        return self._began_s + self.allowed_s - self._loop.time()
 
     def advanced(self, text: str) -> None:
         """Note how far the operation has come."""
         if not self.timeout.expired():
             self.text = "".join(filter(str.isprintable, text[:_TEXT_MAX]))
-            self.allowed_s = allowed_s(self._deadline_s, time.monotonic() - self._began_s)
-            self.timeout.reschedule(asyncio.get_running_loop().time() + self.left_s + GRACE_S)
+            self.allowed_s = allowed_s(self._deadline_s, self._loop.time() - self._began_s)
+            self.timeout.reschedule(self._loop.time() + self.left_s + GRACE_S)
 
 
 #: Of the operation that this task runs, if its caller lets progress extend it.

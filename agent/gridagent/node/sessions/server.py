@@ -9,7 +9,6 @@ import contextlib
 import functools
 import os
 import socket
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from io import FileIO
@@ -18,10 +17,12 @@ from typing import Any
 
 import msgspec
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.common.local.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.common.local.names import SESSION_ID, job_name_error
 from gridagent.common.notice import print_notice
 from gridagent.errors import OpFailed, SessionLost
+from gridagent.job.ports import Clock
 from gridagent.node.exits import process
 from gridagent.node.exits.notes import Note, folder_of, remove
 from gridagent.node.sessions import slurm_commands
@@ -77,6 +78,7 @@ class Sessions(SessionTable):
         successor: Whether an earlier agent used this home, whose sessions may reconnect.
         about_node: Returns what every user may know of the node's status.
         on_start: Answers the request `start` of a guest, or of anyone else.
+        accounts: The users' exits and marks. By default they are files beside the socket.
     """
 
     def __init__(
@@ -89,8 +91,10 @@ class Sessions(SessionTable):
         successor: bool,
         about_node: Callable[[], dict[str, Any]] = dict,
         on_start: Callable[[dict[str, Any], int | None], Any] = lambda _args, _guest: None,
+        accounts: Accounts | None = None,
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
-        super().__init__(Accounts(path))
+        super().__init__(Accounts(path) if accounts is None else accounts, clock)
         self._on_start = on_start
         self._path = path
         self._about_node = about_node
@@ -98,9 +102,9 @@ class Sessions(SessionTable):
         self._launches = launches
         self._on_request = on_request
         self._servers: dict[Path, asyncio.Server] = {}  #: by the folder of their socket
-        self._complete_at_s = time.monotonic() + RECONNECT_S if successor else 0.0
+        self._complete_at_s = self.clock.monotonic_s() + RECONNECT_S if successor else 0.0
         # Not from 1: a late reply to a dead agent must not match a command of its successor.
-        self._next_id = time.time_ns()
+        self._next_id = int(1e9 * clock.unix_s())
         self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
         self._advancing: dict[tuple[str, int], Callable[[str], None]] = {}  #: by session and command
         self._tasks: set[asyncio.Task[None]] = set()
@@ -153,7 +157,7 @@ class Sessions(SessionTable):
     @property
     def complete(self) -> bool:
         """Whether the sessions of an earlier agent have had time to reconnect."""
-        return time.monotonic() >= self._complete_at_s
+        return self.clock.monotonic_s() >= self._complete_at_s
 
     def forget_rehearsed(self) -> bool:
         """Drop the sessions of a rehearsal, and their files; return False while one is still connected."""
@@ -222,12 +226,14 @@ class Sessions(SessionTable):
     async def sweep(self) -> None:
         """Mark disconnected sessions as lost once that is certain. Runs until cancelled."""
         while True:
-            now_s = time.monotonic()
+            now_s = self.clock.monotonic_s()
             for session in list(self._by_id.values()):
                 if session.connected and not session.ended:
                     self._follow(session)
                     is_stopped = session.role == "rank" and process.state(session.pid) == "T"
-                    session.stopped_unix_s = (session.stopped_unix_s or time.time()) if is_stopped else 0.0
+                    session.stopped_unix_s = (
+                        (session.stopped_unix_s or self.clock.unix_s()) if is_stopped else 0.0
+                    )
                 if session.connected or session.ended:
                     continue
                 if process.has_exited(session.pid):
@@ -289,18 +295,18 @@ class Sessions(SessionTable):
         session: Session | None = None
         bytes_max = FRAME_BYTES_MAX if account.uid is None else allowance.FRAME_BYTES_MAX
         unframer = Unframer(at_agent=True, bytes_max=bytes_max)
-        async with _turn(account):
+        async with _turn(self.clock, account):
             account.exits.starts.read()  # `gridagent exec` connects, and may be gone before the next sweep
         try:
             async with asyncio.timeout(HELLO_S) as hello_timeout:
                 while data := await reader.read(READ_BYTES):
-                    async with _turn(account, len(data)):
+                    async with _turn(self.clock, account, len(data)):
                         messages = unframer.feed(data)
                     for message in messages:
                         if session is None and isinstance(message, Ask) and message.kind in _OPEN_ASKS:
                             writer.write(frame(await self._answer_open(account, owner, message)))
                             continue
-                        async with _turn(account):
+                        async with _turn(self.clock, account):
                             checked = _checked(message, account.uid)
                             session = self._admit(session, checked, pid, owner, writer, account)
                             hello_timeout.reschedule(None)
@@ -311,11 +317,11 @@ class Sessions(SessionTable):
                         await writer.drain()
         finally:
             if session and session.writer is writer:
-                session.writer, session.lost_since_s = None, time.monotonic()
+                session.writer, session.lost_since_s = None, self.clock.monotonic_s()
                 self._follow(session)
 
     async def _answer_open(self, account: Account, owner: Owner, ask: Ask) -> Answer:
-        async with _turn(account):
+        async with _turn(self.clock, account):
             if ask.kind == "start":
                 return Answer(ask.id, True, self._on_start(ask.args, account.uid))
             if ask.kind == "status":
@@ -335,9 +341,9 @@ class Sessions(SessionTable):
     def _log(self, text: str, guest: int | None) -> None:
         """Warn once about a process that keeps retrying, and let no guest fill the log."""
         if guest is not None:
-            if time.monotonic() - self._warned_s.get(guest, float("-inf")) < GUEST_WARNING_S:
+            if self.clock.monotonic_s() - self._warned_s.get(guest, float("-inf")) < GUEST_WARNING_S:
                 return
-            self._warned_s[guest], text = time.monotonic(), f"uid {guest}: {text[:500]}"
+            self._warned_s[guest], text = self.clock.monotonic_s(), f"uid {guest}: {text[:500]}"
         if text != self._last_warning:
             self._last_warning = text
             print_notice(ascii(text)[1:-1])
@@ -479,7 +485,7 @@ class Sessions(SessionTable):
         session.epoch, session.digests = message.epoch or session.epoch, message.digests
         session.step = message.step or session.step
         self._follow(session)
-        self.account_of(session).exits.note(session.id, Note(message.reason, time.time()))
+        self.account_of(session).exits.note(session.id, Note(message.reason, self.clock.unix_s()))
         self._end(session, "lost" if message.reason == "failed" else "finished", message.reason)
         if message.reason in ("released", "retired"):  # it holds no rank any more
             self._by_id.pop(session.id, None)
@@ -532,17 +538,17 @@ class Sessions(SessionTable):
 
 
 @contextlib.asynccontextmanager
-async def _turn(account: Account, size_bytes: int = 0) -> AsyncIterator[None]:
+async def _turn(clock: Clock, account: Account, size_bytes: int = 0) -> AsyncIterator[None]:
     """Let others go first, wait until a guest is within its allowance, and charge it for what follows."""
     if account.uid is not None:
         await asyncio.sleep(0)
-        while wait_s := account.allowance.wait_s(time.monotonic()):
+        while wait_s := account.allowance.wait_s(clock.monotonic_s()):
             await asyncio.sleep(wait_s)
-    began_s = time.monotonic()
+    began_s = clock.monotonic_s()
     try:
         yield
     finally:
-        account.allowance.spend(time.monotonic() - began_s + size_bytes * allowance.BYTE_S, began_s)
+        account.allowance.spend(clock.monotonic_s() - began_s + size_bytes * allowance.BYTE_S, began_s)
 
 
 def _checked(message: Message, guest: int | None) -> Message:

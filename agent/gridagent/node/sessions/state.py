@@ -3,7 +3,6 @@
 import asyncio
 import math
 import statistics
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -11,7 +10,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.errors import SessionLost
+from gridagent.job.ports import Clock
 from gridagent.node.exits.process import lineage
 from gridagent.node.users.accounts import Account, Accounts
 from gridagent.node.users.rights import guest_uid
@@ -132,7 +133,8 @@ class Session:
 class SessionTable:
     """All sessions of the node."""
 
-    def __init__(self, accounts: Accounts) -> None:
+    def __init__(self, accounts: Accounts, clock: Clock = SYSTEM_CLOCK) -> None:
+        self.clock = clock
         self.accounts = accounts
         self._by_id: dict[str, Session] = {}
 
@@ -178,7 +180,7 @@ class SessionTable:
 
     def runners(self) -> list[RunnerStatus]:
         """Return the runners, with those that have exited lately."""
-        since_s = time.monotonic() - GONE_RUNNER_S
+        since_s = self.clock.monotonic_s() - GONE_RUNNER_S
         found = (s for s in self._by_id.values() if s.role == "runner")
         return [s.as_runner() for s in found if s.connected or s.lost_since_s > since_s]
 

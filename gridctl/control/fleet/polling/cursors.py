@@ -3,13 +3,14 @@
 import asyncio
 import logging
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.common.identity import write_file
+from gridagent.job.ports import Clock
 from gridctl.detect.standing import Standing
 from gridctl.ports.agents import Position
 
@@ -64,16 +65,21 @@ class CursorFile:
     """Writes the cursors. Never raises: with older ones, the next start only reads more."""
 
     def __init__(
-        self, path: Path, cursors: Callable[[], dict[str, Cursor]], journal_seq: Callable[[], int]
+        self,
+        path: Path,
+        cursors: Callable[[], dict[str, Cursor]],
+        journal_seq: Callable[[], int],
+        clock: Clock = SYSTEM_CLOCK,
     ) -> None:
+        self._clock = clock
         self._path, self._cursors, self._journal_seq = path, cursors, journal_seq
-        self._due_s = time.monotonic() + SAVE_S
+        self._due_s = clock.monotonic_s() + SAVE_S
         self._writing = threading.Lock()  # a cancelled tick's thread may still be at work
         self._failed = False
 
     async def tick(self) -> None:
-        if time.monotonic() >= self._due_s:
-            self._due_s = time.monotonic() + SAVE_S
+        if self._clock.monotonic_s() >= self._due_s:
+            self._due_s = self._clock.monotonic_s() + SAVE_S
             await asyncio.to_thread(self._write, self._content())
 
     def save(self) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import statistics
-import time
 from collections import deque
 from collections.abc import Callable
 
@@ -28,7 +27,8 @@ log = logging.getLogger("gridctl.control")
 class Lag:
     """Watches the event loop's delay, and the median age of the nodes' batches when they are read."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float], tick_s: float = TICK_S) -> None:
+        self._tick_s = tick_s
         self._clock = clock
         self._due_s = float("inf")
         self._delays_s = deque([0.0], maxlen=TURNS)
@@ -65,10 +65,10 @@ class Lag:
     async def run(self) -> None:
         while True:
             self.turn()
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(self._tick_s)
 
     def turn(self) -> None:
-        """Take one measurement; the next is due in `TICK_S`."""
+        """Take one measurement; the next is due in `tick_s`."""
         lagged, ages_s = self._peak_s >= LAGGING_S, self.batch_ages_s
         self._stalled_s = self.stalled_s
         self._delays_s.append(self._delay_s())
@@ -77,7 +77,7 @@ class Lag:
         age_s = statistics.median(ages_s.values()) if len(ages_s) >= _NODES_MIN else 0.0
         self._ages_s.append(max(age_s, self.backlog_s()))
         ages_s.clear()
-        self._peak_s, self._due_s = max(*self._delays_s, *self._ages_s), self._clock() + TICK_S
+        self._peak_s, self._due_s = max(*self._delays_s, *self._ages_s), self._clock() + self._tick_s
         if self.lag_s and not lagged:
             log.warning("%s", lag_warning(self.lag_s))
         elif lagged and not self.lag_s:

@@ -5,13 +5,15 @@ successor has never heard the node, and could only restart all ranks from a chec
 """
 
 import contextlib
-import threading
 from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
+from gridagent.common.clock import SYSTEM_CLOCK
+from gridagent.job.ports import Clock, Thread
 from gridctl.common import shared_files
+from gridctl.common.shared_files import Folder
 from gridctl.model.fleet import Node, active_ranks
 
 
@@ -28,17 +30,21 @@ class OwnNodeFile:
         start: The number of the job's start. A node's name may mean another machine in another start.
     """
 
-    def __init__(self, path: Path, name: str, start: int) -> None:
+    def __init__(
+        self, path: Path, name: str, start: int, files: Folder = shared_files, clock: Clock = SYSTEM_CLOCK
+    ) -> None:
+        self._files = files
+        self._clock = clock
         self._path = path
         self._name = name
         self._start = start
         self._written: _Record | None = None
-        self._writer: threading.Thread | None = None
+        self._writer: Thread | None = None
 
     def read(self) -> dict[str, Node]:
         """Return the last controller's node by its name, or nothing."""
         with contextlib.suppress(OSError):
-            record = shared_files.read(self._path, _Record)
+            record = self._files.read(self._path, _Record)
             if record and record.node and record.start == self._start:
                 return {record.node.name: record.node}
         return {}
@@ -51,10 +57,9 @@ class OwnNodeFile:
         has_live_rank = any(rank.protection.attempts for rank in active_ranks(node))
         record = _Record(self._start, node if has_live_rank else None)
         if record != self._written:
-            self._writer = threading.Thread(target=self._write, args=[record], daemon=True)
-            self._writer.start()
+            self._writer = self._clock.start_thread(lambda: self._write(record))
 
     def _write(self, record: _Record) -> None:
         with contextlib.suppress(OSError):
-            shared_files.overwrite(self._path, record)
+            self._files.overwrite(self._path, record)
             self._written = record

@@ -4,18 +4,19 @@ import asyncio
 import contextlib
 import logging
 import random
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
 import msgspec
 
 from gridagent.common.backoff import backoff_s
+from gridagent.common.clock import SYSTEM_CLOCK
+from gridagent.job.ports import Clock
 from gridagent.wire import NodeStatus, StreamRecord
 from gridagent.wire.batches import STATUS_S
 from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.config.files import FleetNode
-from gridctl.control.fleet.polling.lag import Lag
+from gridctl.control.fleet.polling.lag import TICK_S, Lag
 from gridctl.model.cluster.kubernetes import ClusterView
 from gridctl.model.fleet import Node, jobs, missed
 from gridctl.ports.agents import KEEPALIVE_S, AgentError, Agents, AgentTimeout
@@ -83,7 +84,14 @@ def pause_s(failures: int, chance: float) -> float:
 class Poll:
     """Polls each node in its own task, so that a silent node delays no other."""
 
-    def __init__(self, agents: Agents, cluster: ClusterView | None = None) -> None:
+    def __init__(
+        self,
+        agents: Agents,
+        cluster: ClusterView | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+        lag_tick_s: float = TICK_S,
+    ) -> None:
+        self.clock = clock  #: of the times in `nodes`
         self._cluster = cluster or ClusterView()
         self._agents = agents
         self._members: dict[str, FleetNode] = {}
@@ -95,7 +103,7 @@ class Poll:
         self._background: list[asyncio.Task[None]] = []
         self._listed: list[FleetNode] = []
         self._pacer = Pacer()
-        self.lag = Lag()
+        self.lag = Lag(clock.monotonic_s, lag_tick_s)
         self.judge: Callable[[Node], Node] = lambda node: node  #: sets a node's attestation
         self.patience_s: Callable[[str], float | None] = lambda _: None  #: as in `FleetLease`
         self._progress = asyncio.Event()  #: set when another node has answered, or all were polled
@@ -176,8 +184,8 @@ class Poll:
         if not (known.reachable and known.status) or status.now_unix_s < known.status.now_unix_s:
             return  # only a poll shows that a node takes calls again
         if age_s < STREAMED_S or self.lag.lag_s:
-            self._streamed_s[name] = time.monotonic()
-        seen_unix_s = time.time() - age_s
+            self._streamed_s[name] = self.clock.monotonic_s()
+        seen_unix_s = self.clock.unix_s() - age_s
         self._store(member, self._answered(member, status, seen_unix_s, seen_unix_s))
 
     def resume(self, name: str) -> None:
@@ -192,7 +200,7 @@ class Poll:
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(POLL_S / 2)
-            since_s = time.monotonic() - STREAMED_S - self.lag.unread_s
+            since_s = self.clock.monotonic_s() - STREAMED_S - self.lag.unread_s
             for name in [name for name, at_s in self._streamed_s.items() if at_s < since_s]:
                 self.resume(name)
 
@@ -260,9 +268,11 @@ class Poll:
 
     async def _status(self, member: FleetNode) -> Node:
         for _ in range(_ATTEMPTS):
-            sent_unix_s, stalled_s = time.time(), self.lag.stalled_s
+            sent_unix_s, stalled_s = self.clock.unix_s(), self.lag.stalled_s
             try:
-                return self._answered(member, await self._agents.status(member.url), sent_unix_s, time.time())
+                return self._answered(
+                    member, await self._agents.status(member.url), sent_unix_s, self.clock.unix_s()
+                )
             except AgentTimeout:
                 if self.lag.stalled_s - stalled_s < 1.0:
                     raise
@@ -305,7 +315,7 @@ class Poll:
             url=member.url,
             rack=known.rack or member.rack,
             error=error,
-            failed_unix_s=time.time(),
+            failed_unix_s=self.clock.unix_s(),
         )
 
 
@@ -314,6 +324,7 @@ class PollTimer:
 
     def __init__(self, poll: Poll, changed: Callable[[], None]) -> None:
         self._poll, self._changed = poll, changed
+        self._clock = poll.clock
         self._polls: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
 
     def feed(self, record: StreamRecord) -> None:
@@ -330,9 +341,9 @@ class PollTimer:
         await cancel_all(*(task for task, _ in self._polls.values()))
 
     async def _poll_until_stalled(self, job: str, reported: asyncio.Event) -> None:
-        until_s = time.monotonic() + POLL_S
+        until_s = self._clock.monotonic_s() + POLL_S
         try:
-            while (names := self._nodes_still_training(job)) and time.monotonic() < until_s:
+            while (names := self._nodes_still_training(job)) and self._clock.monotonic_s() < until_s:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(reported.wait(), _RETRY_S)
                 reported.clear()

@@ -4,12 +4,12 @@ import asyncio
 import contextlib
 import logging
 import math
-import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Protocol
 
+from gridagent.job.ports import Clock
 from gridagent.wire import StreamRecord
 from gridagent.wire.batches import Unpacked
 from gridctl.common.tasks import cancel_all
@@ -48,7 +48,8 @@ class Backlog:
     Routine work waits its turn, so that a fault is not queued behind other nodes' samples.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self._waiting: OrderedDict[str, list[Callable[[], None]]] = OrderedDict()
         self._since_s: dict[str, float] = {}  #: by node: when its oldest waiting work was added
         self._scheduled = False
@@ -57,12 +58,12 @@ class Backlog:
     def waited_s(self) -> float:
         """Return for how long the oldest work has waited."""
         first = next(iter(self._waiting), None)
-        return 0.0 if first is None else time.monotonic() - self._since_s[first]
+        return 0.0 if first is None else self._clock.monotonic_s() - self._since_s[first]
 
     def add(self, node: str, work: Callable[[], None]) -> None:
         waiting = self._waiting.setdefault(node, [])
         if not waiting:
-            self._since_s[node] = time.monotonic()
+            self._since_s[node] = self._clock.monotonic_s()
         waiting.append(work)
         if len(waiting) >= WAITING_MAX:
             self.flush(node)
@@ -79,17 +80,17 @@ class Backlog:
     def _schedule(self) -> None:
         if self._waiting and not self._scheduled:
             self._scheduled = True
-            self._scheduled_s = time.monotonic()
+            self._scheduled_s = self._clock.monotonic_s()
             asyncio.get_running_loop().call_soon(self._work)
 
     def _work(self) -> None:
-        self._scheduled, now_s = False, time.monotonic()
+        self._scheduled, now_s = False, self._clock.monotonic_s()
         share = _SLICE_SHARE if self.waited_s() > _STARVING_S else 0.0
         until_s = now_s + min(max(SLICE_S, share * (now_s - self._scheduled_s)), _SLICE_S_MAX)
         try:
             while self._waiting:
                 self.flush(next(iter(self._waiting)))
-                if time.monotonic() > until_s:
+                if self._clock.monotonic_s() > until_s:
                     break
         finally:
             self._schedule()
@@ -122,7 +123,8 @@ class NodeStreams:
     ) -> None:
         self._agents, self._feed, self._poll, self._detection = agents, feed, poll, detection
         self._on_shed = on_shed
-        self._pacer, self._backlog = Pacer(), Backlog()
+        self._clock = poll.clock
+        self._pacer, self._backlog = Pacer(), Backlog(poll.clock)
         poll.lag.backlog_s = self._backlog.waited_s
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: keyed by (node, url)
         self._cursors = dict(stored)
@@ -170,14 +172,14 @@ class NodeStreams:
         return position
 
     async def _follow(self, name: str, url: str, position: Position, hold_s: float) -> None:
-        offset_s, last_s = math.inf, time.monotonic()
+        offset_s, last_s = math.inf, self._clock.monotonic_s()
         stream = self._agents.stream(url, name, position, hold_s, self._sheds)
         try:
             with contextlib.suppress(AgentError):  # the poll finds out why
                 async with contextlib.aclosing(stream), self._pacer.slot() as free:
                     async for batch in stream:
                         free()
-                        now_s, sent_s = time.monotonic(), None
+                        now_s, sent_s = self._clock.monotonic_s(), None
                         if batch.sent_s is not None:
                             # The quickest batch so far gives the offset between the two monotonic clocks.
                             offset_s = min(offset_s + (now_s - last_s) * _DRIFT, now_s - batch.sent_s)
@@ -205,13 +207,13 @@ class NodeStreams:
         self._finish(name, batch, sent_s)
 
     async def _feed_all(self, name: str, records: list[StreamRecord]) -> None:
-        until_s = time.monotonic() + YIELD_S
+        until_s = self._clock.monotonic_s() + YIELD_S
         for record in records:
             self._feed_one(name, record)
-            if time.monotonic() > until_s:
+            if self._clock.monotonic_s() > until_s:
                 self.seqs[name] = record.seq
                 await asyncio.sleep(0)
-                until_s = time.monotonic() + YIELD_S
+                until_s = self._clock.monotonic_s() + YIELD_S
 
     def _feed_one(self, name: str, record: StreamRecord) -> None:
         try:
@@ -229,7 +231,7 @@ class NodeStreams:
     def _finish(self, name: str, batch: Unpacked, sent_s: float | None) -> None:
         lag = self._poll.lag
         if sent_s is not None:
-            lag.batch_ages_s[name] = time.monotonic() - sent_s
+            lag.batch_ages_s[name] = self._clock.monotonic_s() - sent_s
         if batch.seq:
             self.seqs[name] = batch.seq
         if batch.shed:

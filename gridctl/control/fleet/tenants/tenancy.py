@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
@@ -93,8 +92,11 @@ class Tenancy:
         self._jobs = {number: job for number, job in self._jobs.items() if number in claimed}
         new, (asked, asked_s) = claimed - self._jobs.keys(), self._asked
         new |= {rank.seat.allocation for rank in self._unattributed()}  # a requeued job has other nodes
-        if new and (new - asked or time.monotonic() > asked_s + _RETRY_S):
-            self._asked, self._task = (new, time.monotonic()), asyncio.create_task(self._list_jobs())
+        if new and (new - asked or self._poll.clock.monotonic_s() > asked_s + _RETRY_S):
+            self._asked, self._task = (
+                (new, self._poll.clock.monotonic_s()),
+                asyncio.create_task(self._list_jobs()),
+            )
 
     async def settle(self, job: str, node: str = "") -> bool:
         """Ask Slurm now if the tenant of the job, or of one on the node, waits for it. Return if it did."""

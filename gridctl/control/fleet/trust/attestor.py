@@ -123,7 +123,7 @@ class Attestor:
             node for node in self._poll.nodes.values() if node.reachable and node.name not in self._routine
         ]
         for due_s, name in sorted((self._due_s(node), node.name) for node in nodes)[:AT_ONCE]:
-            if due_s <= time.monotonic():
+            if due_s <= self._state.clock.monotonic_s():
                 self._routine[name] = asyncio.create_task(self._attest(name))
 
     async def close(self) -> None:
@@ -154,7 +154,7 @@ class Attestor:
 
     def _current(self, node: Node) -> _Kept | None:
         kept = self._kept.get(node.name)
-        is_recent = kept and time.monotonic() - kept.asked_s < self._rules.interval_s + GRACE_S
+        is_recent = kept and self._state.clock.monotonic_s() - kept.asked_s < self._rules.interval_s + GRACE_S
         return kept if kept and is_recent and kept.basis == self._basis(node) else None
 
     def _judged(self, node: Node) -> Node:
@@ -171,7 +171,11 @@ class Attestor:
         )
 
     async def _attest(self, name: str, bound: bytes = b"", since: Attestation | None = None) -> Attestation:
-        asked_s, asked_unix_s, timeout_s = time.monotonic(), time.time(), self._rules.timeout_s
+        asked_s, asked_unix_s, timeout_s = (
+            self._state.clock.monotonic_s(),
+            self._state.clock.unix_s(),
+            self._rules.timeout_s,
+        )
         if (node := self._poll.nodes.get(name)) is None:
             return Attestation(node=name, cause="unreachable", text="it is not in fleet.toml")
         basis = self._basis(node)

@@ -8,7 +8,7 @@ from gridctl.config.files import load_fleet
 from gridctl.control.fleet.trust import admissions
 from gridctl.ha.shared import changing_files
 from gridctl.home import Home
-from gridctl.ports.agents import AgentError, AgentRefused, Agents
+from gridctl.ports.agents import AgentError, AgentRefused, Agents, HttpsTransport
 from gridctl.trust import Authority, client_context, revocations, rootkey
 
 _NODES_AT_ONCE = 64
@@ -34,7 +34,7 @@ async def _tell_nodes(home: Home, crl: bytes) -> dict[str, str]:
 
     async def tell(url: str) -> None:
         async with slots, contextlib.AsyncExitStack() as cleanup:
-            agents = Agents(context, check)
+            agents = Agents(HttpsTransport(context, check))
             cleanup.push_async_callback(agents.close)
             try:
                 await agents.put_crl(url, crl)
