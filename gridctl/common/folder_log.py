@@ -18,8 +18,8 @@ import os
 import re
 import secrets
 import zlib
-from collections.abc import Container, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Container, Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -91,18 +91,32 @@ class FolderLog:
     """Endpoint and credentials come from the environment. Methods raise `BucketError`.
 
     The constructor raises `UsageError`, and so does a read with the wrong secret.
+
+    Args:
+        store: obstore's; by default that of `url`.
+        pool: returns so many workers for a download.
     """
 
-    def __init__(self, url: str, secret: str = "") -> None:
+    def __init__(
+        self,
+        url: str,
+        secret: str = "",
+        *,
+        store: Any = None,
+        pool: Callable[[int], Executor] = ThreadPoolExecutor,
+        token_hex: Callable[[int], str] = secrets.token_hex,
+    ) -> None:
+        self._pool = pool
+        self._token_hex = token_hex
         self.url = url.rstrip("/")
         self.has_secret = bool(secret)
         self._seal = Seal(secret) if secret else None
         self._last_put: tuple[int, Entry, bytes] | None = None
-        self._store = open_folder_bucket(self.url)
+        self._store = open_folder_bucket(self.url) if store is None else store
 
     def check(self) -> None:
         """Find out that the bucket can be written, and has conditional puts."""
-        name = f"tests/{secrets.token_hex(8)}"
+        name = f"tests/{self._token_hex(8)}"
         try:
             if not self._create(name, b"first") or self._create(name, b"second"):
                 raise BucketError(f"{self.url} lacks conditional puts, so two nodes could lead the job")
@@ -130,7 +144,7 @@ class FolderLog:
 
     def download(self, top: Path, number: int, entry: Entry | None) -> None:
         """Write the folder, as of this entry, into `top`. Also raises `OSError`."""
-        with ThreadPoolExecutor(_READERS) as pool:
+        with self._pool(_READERS) as pool:
             settings = pool.map(self._read_if_there, _SETTINGS)
             entries = [*pool.map(self._entry, range(entry.base, number)), entry] if entry else []
         files: dict[str, bytearray] = {}

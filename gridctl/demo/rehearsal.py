@@ -21,6 +21,7 @@ from gridctl.launch import jobs, parts, settings
 from gridctl.launch.address import LOOPBACK
 from gridctl.launch.election import Election
 from gridctl.launch.notices import LaunchFailed
+from gridctl.launch.ports import Ports
 from gridctl.launch.processes import ending_new_descendants
 from gridctl.launch.records import JobRecord
 from gridctl.launch.scratch import Scratch
@@ -100,7 +101,9 @@ def _assemble(
         keys = {"sources": [], "rehearsal_folders": ["/"], "env_allow": list(program.env), "gpus": len(gpus)}
         keys |= {"gpu_model": gpus[0].model, "driver": _driver()} if gpus else {}
         keys |= {"snapshot_memory": str(scratch.disk)}  # a container's /dev/shm may not hold all nodes'
-        agents[name] = parts.Agent(job, scratch, name, address(name), keys, _environ(scratch, gpus))
+        agents[name] = parts.Agent(
+            job, scratch, name, address(name), keys, Ports(environ=_environ(scratch, gpus))
+        )
         stack.callback(agents[name].stop)
         agents[name].keep_running()
     for name, agent in agents.items():
@@ -109,7 +112,7 @@ def _assemble(
     election = Election(job, start=1, node=NODES[0], turn=0)
     election.observe(job.newest_term(), stands=True)
     environ = {**os.environ, "GRIDCTL_DEMO": str(scratches[0].disk)}  # for its copies of the script's folder
-    controller = parts.Controller(job, scratches[0], election.term, LOOPBACK, environ)
+    controller = parts.Controller(job, scratches[0], election.term, LOOPBACK, Ports(environ=environ))
     stack.callback(controller.stop)
     _wait_for(controller, "the controller", lambda: is_listening(controller.home))
     return controller

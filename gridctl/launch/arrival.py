@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from gridctl.common import shared_files
-from gridctl.common.folder_log import FolderLog
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.errors import UsageError
 from gridctl.launch.contact import FolderContact
@@ -43,7 +41,9 @@ class Arrival:
         self._secret = secret
         self._bucket: InBucket | None = None
         self._meeting = (
-            Meeting(launch.top, launch.place, master, secret) if master and not launch.bucket else None
+            Meeting(launch.top, launch.place, master, secret, launch.ports)
+            if master and not launch.bucket
+            else None
         )
 
     def wait(self, *, keeps_address: bool = False) -> Seated | Seat | None:
@@ -102,8 +102,8 @@ class Arrival:
         # Jobs with the same flags and master cannot run at once, so only without one must the commands agree.
         alike = (self._master or launch.script.digest, place.nodes, place.spares, place.allocation)
         job = hashlib.sha256(ascii(alike).encode()).hexdigest()
-        log = FolderLog(launch.bucket, self._secret)
-        bucket = self._bucket = InBucket(log, launch.top, place, job, self._own.address)
+        log = launch.ports.folder_log(launch.bucket, self._secret)
+        bucket = self._bucket = InBucket(log, launch.top, place, job, self._own.address, launch.ports)
         bucket.arrive(self._is_cancelled)
         if self._is_cancelled():
             return None
@@ -115,8 +115,10 @@ class Arrival:
             return seated
         bucket.seat = seated.seat
         if not bucket.guest:  # a host's copy of the folder is replaced whenever it takes over again
-            record = shared_files.read(seated.job.record_file, JobRecord) or JobRecord(base="")
-            part = own_part(launch.top, seated.seat, seated.start, f"{record.created_unix_s:.0f}")
+            record = seated.job.files.read(seated.job.record_file, JobRecord) or JobRecord(base="")
+            part = own_part(
+                launch.ports.files, launch.top, seated.seat, seated.start, f"{record.created_unix_s:.0f}"
+            )
             trust = node_trust(seated.job, seated.seat.node, seated.address)
             seated = dataclasses.replace(seated, part=part, trust=trust)
         return dataclasses.replace(seated, contact=bucket)
@@ -130,8 +132,8 @@ class Arrival:
         if start is None:
             return seat
         return Seated(
-            job=JobFolder(self.launch.top / JOBS / seat.job),
-            part=own_part(self.launch.top, seat, start, admission.job_id),
+            job=JobFolder(self.launch.top / JOBS / seat.job, self.launch.ports.files),
+            part=own_part(self.launch.ports.files, self.launch.top, seat, start, admission.job_id),
             seat=seat,
             start=start,
             address=self._own.address,
@@ -142,9 +144,9 @@ class Arrival:
     def _in_folder(self, seat: Seat | None) -> Seated | Seat | None:
         if seat is None or not seat.job:
             return seat
-        job = JobFolder(self.launch.top / JOBS / seat.job)
+        job = JobFolder(self.launch.top / JOBS / seat.job, self.launch.ports.files)
         file = start_file(job, seat.start)
-        if (start := shared_files.read(file, Start)) is None:
+        if (start := job.files.read(file, Start)) is None:
             raise LaunchFailed(f"{file} cannot be read: do all nodes mount the same folder?")
         address = self._own.address if seat.position else start.first_address or self._own.address
         return Seated(

@@ -4,7 +4,6 @@ import math
 from typing import Protocol
 
 from gridagent.wire.heartbeats import Member
-from gridctl.common import shared_files
 from gridctl.common.job_folder import Ending, JobFolder, Term
 from gridctl.launch.records import Seat, members_folder
 
@@ -41,7 +40,7 @@ class FolderContact:
         self._seat = seat
 
     def write_heartbeat(self, member: Member) -> None:
-        shared_files.overwrite(members_folder(self._job, self._seat.start) / self._seat.node, member)
+        self._job.files.overwrite(members_folder(self._job, self._seat.start) / self._seat.node, member)
 
     def newest_term(self) -> tuple[int, Term | None]:
         return self._job.newest_term()

@@ -1,8 +1,7 @@
 """Elect the launcher that runs the controller: whoever creates the file of the next term leads."""
 
-import time
-
-from gridctl.common import shared_files
+from gridagent.common.clock import SYSTEM_CLOCK
+from gridagent.job.ports import Clock
 from gridctl.common.job_folder import BEAT_S, LEADER_SILENT_S, JobFolder, Term
 
 #: Candidates take turns, so that the preferred one wins unless it is gone too.
@@ -17,10 +16,13 @@ class Silence:
         silent_s: for how long somebody else has seen that unchanged.
     """
 
-    def __init__(self, period_s: float = BEAT_S, seen: object = None, silent_s: float = 0.0) -> None:
+    def __init__(
+        self, clock: Clock, period_s: float = BEAT_S, seen: object = None, silent_s: float = 0.0
+    ) -> None:
+        self._clock = clock
         self._period_s = period_s
         self._seen = seen
-        self._looked_s = time.monotonic()
+        self._looked_s = self._clock.monotonic_s()
         self.silent_s = silent_s
 
     def observe(self, value: object, *, counts: bool = True) -> float:
@@ -28,7 +30,7 @@ class Silence:
 
         Unless it `counts`, nothing could have changed since the last look.
         """
-        now_s = time.monotonic()
+        now_s = self._clock.monotonic_s()
         passed_s = min(now_s - self._looked_s, 2 * self._period_s) if counts else 0.0
         self.silent_s = self.silent_s + passed_s if value == self._seen else 0.0
         self._seen = value
@@ -39,12 +41,12 @@ class Silence:
 class Election:
     """One launcher's part in it. `turn` is 0 for the preferred leader. Methods raise `OSError`."""
 
-    def __init__(self, job: JobFolder, start: int, node: str, turn: int) -> None:
+    def __init__(self, job: JobFolder, start: int, node: str, turn: int, clock: Clock = SYSTEM_CLOCK) -> None:
         self._job = job
         self._start = start
         self._node = node
         self._turn = turn
-        self._silence = Silence()
+        self._silence = Silence(clock)
         self.term = 0  #: in which this launcher leads; 0: it does not
         self.leader: Term | None = None  #: the last record of this start's leader
         self.is_superseded = False  #: the job has been started again without this launcher
@@ -67,7 +69,7 @@ class Election:
 
     def publish(self, record: Term) -> None:
         """As the leader, write a heartbeat."""
-        shared_files.overwrite(self._job.term_file(self.term), record)
+        self._job.files.overwrite(self._job.term_file(self.term), record)
         self.leader = record
         if record.has_resigned:
             self.term = 0
@@ -81,9 +83,9 @@ class Election:
         return turn_s if found and found.has_resigned and not has_had_no_leader else LEADER_SILENT_S + turn_s
 
     def _claim(self, number: int) -> None:
-        if shared_files.newest(self._job.starts) > self._start:
+        if self._job.files.newest(self._job.starts) > self._start:
             self.is_superseded = True
-        elif shared_files.claim(self._job.term_file(number), Term(start=self._start, node=self._node)):
+        elif self._job.files.claim(self._job.term_file(number), Term(start=self._start, node=self._node)):
             self.term = number
 
 

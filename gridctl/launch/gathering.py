@@ -2,8 +2,6 @@
 
 import contextlib
 import ipaddress
-import os
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,13 +13,13 @@ from gridagent.common.plural import plural
 from gridagent.inject.framework_saves.saves import can_resume, newest_save_unix_s
 from gridagent.inject.levels.stack import visible_gpu
 from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
-from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder
 from gridctl.common.job_progress import Line
 from gridctl.errors import ConfigError, GridctlError, UsageError
 from gridctl.launch import address, folder_test, jobs, levels, settings
 from gridctl.launch.hosting.meeting import Meeting
-from gridctl.launch.notices import NOTIFY_IGNORED, LaunchFailed, folder_problem, say
+from gridctl.launch.notices import NOTIFY_IGNORED, LaunchFailed, folder_problem
+from gridctl.launch.ports import Ports
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 from gridctl.launch.request import Place
 from gridctl.launch.script import Script
@@ -49,6 +47,7 @@ _CANNOT_LOAD = (
 class Launch:
     """One launcher's command line, resolved."""
 
+    ports: Ports
     top: Path  #: the folder
     place: Place
     script: Script
@@ -75,8 +74,10 @@ def gather(
 ) -> Seat | None:
     """Return this launcher's seat; None if it was cancelled first. Raises `LaunchFailed` or `OSError`."""
     if not launch.place.group:
-        return _begin(launch, [own], folder_test.own_lack(launch.top / JOBS, own.token))[0]
-    room = WaitingRoom(launch.top, launch.place.group, is_new=launch.place.shares_log)
+        return _begin(launch, [own], folder_test.own_lack(launch.ports.files, launch.top / JOBS, own.token))[
+            0
+        ]
+    room = WaitingRoom(launch.top, launch.place.group, launch.ports, is_new=launch.place.shares_log)
     try:
         return _Gathering(launch, own, room, is_cancelled, meeting).wait()
     finally:
@@ -121,6 +122,7 @@ class _Gathering:
         self._meeting = meeting
         self._is_cancelled = is_cancelled
         self._launch = launch
+        self._ports = launch.ports
         self._place = launch.place
         self._own = own
         self._room = room
@@ -131,12 +133,14 @@ class _Gathering:
         self._saw_running_s = 0.0
 
     def wait(self) -> Seat | None:
-        place, began_s = self._place, time.monotonic()
+        place, began_s = self._place, self._ports.clock.monotonic_s()
         has_reminded = False
         while not self._is_cancelled():
-            waited_s = time.monotonic() - began_s
+            waited_s = self._ports.clock.monotonic_s() - began_s
             self._own = replace(
-                self._own, beat=self._own.beat + 1, probed=folder_test.answer(self._room, self._own)
+                self._own,
+                beat=self._own.beat + 1,
+                probed=folder_test.answer(self._ports.files, self._room, self._own),
             )
             self._room.apply(self._own)
             if (
@@ -150,12 +154,12 @@ class _Gathering:
             is_first = self._present[:1] and self._present[0].token == self._own.token
             if waited_s > _REMIND_S and not has_reminded and (is_first or not place.shares_log):
                 has_reminded = True
-                say(f"waiting up to {place.join_s:g} s: {self._why_waiting()}")
+                self._ports.say(f"waiting up to {place.join_s:g} s: {self._why_waiting()}")
             if waited_s > place.join_s + _LAST_LOOK_S:
-                is_claimed = f"{self._own.token}.claim" in shared_files.names(self._room.path)
+                is_claimed = f"{self._own.token}.claim" in self._ports.files.names(self._room.path)
                 if not is_claimed or waited_s > place.join_s + _SEAT_S:
                     raise LaunchFailed(self._gave_up())
-            time.sleep(min(1.0, max(0.03, waited_s / 20, place.total / 500)))
+            self._ports.clock.sleep(min(1.0, max(0.03, waited_s / 20, place.total / 500)))
         return None
 
     def _seat_if_finished(self) -> Seat | None:
@@ -163,9 +167,11 @@ class _Gathering:
         if not self._place.started_by.replaces_launchers or self._own.beat % 10 != 1:
             return None
         launch = self._launch
-        wanted = jobs.describe(launch.script, launch.wish, launch.world_size, in_site_fleet=False)
+        wanted = jobs.describe(
+            launch.script, launch.wish, launch.world_size, in_site_fleet=False, clock=self._ports.clock
+        )
         try:
-            jobs.check_not_finished(launch.top, wanted, self._place)
+            jobs.check_not_finished(launch.top, wanted, self._place, self._ports)
         except jobs.AlreadyFinished as finished:
             return _finished(finished)
         return None
@@ -186,8 +192,11 @@ class _Gathering:
             if is_late:
                 self._refuse(_EXIT_FAILED, self._gave_up())
         else:
-            self._enough_s = self._enough_s or time.monotonic()
-            is_due = len(chosen) == self._place.expected or time.monotonic() - self._enough_s > _SPARES_S
+            self._enough_s = self._enough_s or self._ports.clock.monotonic_s()
+            is_due = (
+                len(chosen) == self._place.expected
+                or self._ports.clock.monotonic_s() - self._enough_s > _SPARES_S
+            )
             if is_due and self._room.claim(chosen):
                 self._start(chosen)
 
@@ -195,7 +204,9 @@ class _Gathering:
         """The others may be training in a folder of their own, unless this one has served them before."""
         if self._meeting is None or self._meeting.is_master or self._place.shares_log:
             return True
-        return jobs.was_shared(self._launch.top, self._launch.wish.name or self._launch.script.name)
+        return jobs.was_shared(
+            self._launch.top, self._launch.wish.name or self._launch.script.name, self._ports
+        )
 
     def _is_host(self, chosen: list[Applicant]) -> bool:
         """Return whether this node keeps the folder for others, now or later."""
@@ -206,7 +217,7 @@ class _Gathering:
 
     def _has_had_last_call(self) -> bool:
         """Return whether a job that could start smaller has waited long enough for more nodes."""
-        place, now_s = self._place, time.monotonic()
+        place, now_s = self._place, self._ports.clock.monotonic_s()
         if not (place.sizes and place.nodes_at_start(len(self._present))):
             self._smaller_s = None
             return False
@@ -214,11 +225,13 @@ class _Gathering:
         return len(self._present) >= place.expected or now_s - self._smaller_s > place.last_call_s
 
     def _start(self, chosen: list[Applicant]) -> None:
-        if self._running and time.monotonic() - self._saw_running_s > STALE_S / 2:
-            time.sleep(LEADER_SILENT_S)  # after a suspension of all nodes, its heartbeats are old at first
+        if self._running and self._ports.clock.monotonic_s() - self._saw_running_s > STALE_S / 2:
+            self._ports.clock.sleep(
+                LEADER_SILENT_S
+            )  # after a suspension of all nodes, its heartbeats are old at first
         others = [one for one in chosen if one.token != self._own.token and not one.is_guest]
-        lack = folder_test.own_lack(self._room.path, self._own.token)
-        between = lack or folder_test.lack_between(self._room, others, self._is_cancelled)
+        lack = folder_test.own_lack(self._ports.files, self._room.path, self._own.token)
+        between = lack or folder_test.lack_between(self._ports, self._room, others, self._is_cancelled)
         if between is None:
             self._room.release(chosen)
             return
@@ -226,9 +239,9 @@ class _Gathering:
             seats = _begin(self._launch, chosen, between, self._own.token if self._is_host(chosen) else "")
         except jobs.StillRunning as running:
             self._running = str(running)
-            self._saw_running_s = time.monotonic()
+            self._saw_running_s = self._ports.clock.monotonic_s()
             self._room.release(chosen)
-            time.sleep(2.0)  # in which its leader can claim them
+            self._ports.clock.sleep(2.0)  # in which its leader can claim them
             return
         for applicant, seat in zip(chosen, seats, strict=True):
             self._room.answer(applicant, seat)
@@ -301,12 +314,14 @@ def _begin(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, host: 
 def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, host: str) -> list[Seat]:
     place, first = launch.place, chosen[0]
     in_site_fleet = all(applicant.has_site_agent for applicant in chosen)
-    tables = [] if in_site_fleet else settings.check(launch.top)
+    tables = [] if in_site_fleet else settings.check(launch.top, launch.ports.files)
     ranks = [applicant.shape[2] for applicant in chosen]
     ranks = ranks if len(set(ranks)) > 1 else []
     world_size = sum(ranks) or launch.world_size
-    wanted = jobs.describe(launch.script, launch.wish, world_size, in_site_fleet=in_site_fleet)
-    choice = jobs.choose(launch.top, wanted, launch.wish, place)
+    wanted = jobs.describe(
+        launch.script, launch.wish, world_size, in_site_fleet=in_site_fleet, clock=launch.ports.clock
+    )
+    choice = jobs.choose(launch.top, wanted, launch.wish, place, launch.ports)
     names: list[str] = []
     taken: set[str] = set()
     for applicant in chosen:
@@ -342,10 +357,10 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, hos
         elif not in_site_fleet:
             jobs.prepare_keys(job)
             settings.prepare_home(job, launch.notify)
-        shared_files.overwrite(start_file(job, choice.start), start)
+        job.files.overwrite(start_file(job, choice.start), start)
     except (GridctlError, OSError):
         with contextlib.suppress(OSError):  # so that the next launch need not wait for its silence
-            shared_files.overwrite(job.ending_file(choice.start), Ending(status=_EXIT_FAILED))
+            job.files.overwrite(job.ending_file(choice.start), Ending(status=_EXIT_FAILED))
         raise
     return [Seat(job=job.name, start=choice.start, node=name, position=at) for at, name in enumerate(names)]
 
@@ -364,7 +379,7 @@ def _master_address(launch: Launch, chosen: Sequence[Applicant]) -> tuple[str, s
 def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *, is_continued: bool) -> Start:
     """Return the start with the highest level that its ranks may have. Raises `OSError`."""
     job.saves.mkdir(mode=0o700, exist_ok=True)
-    has_gpus = bool(visible_gpu(os.environ))
+    has_gpus = bool(visible_gpu(launch.ports.environ))
     never_moves = levels.why_never_moves(
         nodes=launch.place.total, ranks=launch.ranks_per_node, has_gpus=has_gpus
     )

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from gridagent.job.timeouts import NODE_LOST_S
 from gridagent.wire.heartbeats import Member
-from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S
 from gridctl.launch.election import Silence
+from gridctl.launch.ports import Ports
 from gridctl.launch.records import Start
 
 #: A heartbeat is fresh for so many of the leader's looks.
@@ -24,7 +24,10 @@ class Heartbeats:
         lost: the nodes that the last leader has found lost.
     """
 
-    def __init__(self, folder: Path, start: Start, own: str, lost: Collection[str], period_s: float) -> None:
+    def __init__(
+        self, folder: Path, start: Start, own: str, lost: Collection[str], period_s: float, ports: Ports
+    ) -> None:
+        self._ports = ports
         self.members = {
             name: Member(name=name, position=at, index=start.indexes[at], busy=1)
             for at, name in enumerate(start.nodes)
@@ -40,14 +43,16 @@ class Heartbeats:
 
     def read(self) -> None:
         """Raises `OSError`."""
-        for name in shared_files.names(self._folder):
-            if found := shared_files.read(self._folder / name, Member):
+        for name in self._ports.files.names(self._folder):
+            if found := self._ports.files.read(self._folder / name, Member):
                 self.members[name] = found
         can_see = self._is_fresh(self._own)
         for name, member in self.members.items():
             if name not in self._silences:
                 was_lost = name in self._lost_before and name != self._own
-                self._silences[name] = Silence(self._period_s, member, self._lost_s if was_lost else 0.0)
+                self._silences[name] = Silence(
+                    self._ports.clock, self._period_s, member, self._lost_s if was_lost else 0.0
+                )
             self._silences[name].observe(member, counts=can_see or name == self._own)
         has_failure = any(member.failure for member in self.live)
         self._at_failure = (self._at_failure or dict(self.members)) if has_failure else {}
@@ -57,7 +62,7 @@ class Heartbeats:
 
     def add(self, member: Member) -> None:
         """Write the first heartbeat of a node that joins. Raises `OSError`."""
-        shared_files.overwrite(self._folder / member.name, member)
+        self._ports.files.overwrite(self._folder / member.name, member)
         self.members[member.name] = member
 
     def silent_s(self, name: str) -> float:

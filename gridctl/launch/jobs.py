@@ -5,21 +5,23 @@ import errno
 import hashlib
 import itertools
 import os
-import secrets
 import tempfile
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.common.redact import redacted_argv, resembles_secret
+from gridagent.job.ports import Clock
 from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
 from gridctl.common.job_folder import BEAT_S, JOBS, LEADER_SILENT_S, STALE_S, JobFolder, jobs_in
+from gridctl.common.shared_files import Folder
 from gridctl.errors import UsageError
 from gridctl.launch.notices import LaunchFailed
+from gridctl.launch.ports import SYSTEM_PORTS, Ports
 from gridctl.launch.records import JobRecord, Start, last_start, members_folder
 from gridctl.launch.request import Place
 from gridctl.launch.script import Script
@@ -111,11 +113,15 @@ def is_too_full(top: Path) -> bool:
             os.posix_fallocate(file.fileno(), 0, _ROOM_BYTES)
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            return not (top / JOBS).is_dir() or all(known.has_finished for known in _known(top, None))
+            return not (top / JOBS).is_dir() or all(
+                known.has_finished for known in _known(top, None, shared_files)
+            )
     return False
 
 
-def describe(script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool) -> JobRecord:
+def describe(
+    script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool, clock: Clock = SYSTEM_CLOCK
+) -> JobRecord:
     """Return the record of a job that would run this script."""
     words = script.command
     return JobRecord(
@@ -129,7 +135,7 @@ def describe(script: Script, wish: Wish, world_size: int, *, in_site_fleet: bool
         has_all_variables=True,
         world_size=world_size,
         in_site_fleet=in_site_fleet,
-        created_unix_s=time.time(),
+        created_unix_s=clock.unix_s(),
     )
 
 
@@ -158,9 +164,9 @@ def difference(old: JobRecord, new: JobRecord, *, is_same_launch: bool = False) 
     return "only one of the two is in the site's fleet" if old.in_site_fleet != new.in_site_fleet else ""
 
 
-def check_not_finished(top: Path, wanted: JobRecord, place: Place) -> None:
+def check_not_finished(top: Path, wanted: JobRecord, place: Place, ports: Ports) -> None:
     """Raise `AlreadyFinished` if this allocation has run the same job to its end before."""
-    for known in _known(top, wanted.base):
+    for known in _known(top, wanted.base, ports.files):
         if not (_is_rerun(known, place) and _is_same(known, wanted, place)):
             continue
         if known.has_finished:
@@ -169,29 +175,29 @@ def check_not_finished(top: Path, wanted: JobRecord, place: Place) -> None:
             raise WasStopped(known.job.name)
 
 
-def was_shared(top: Path, base: str) -> bool:
+def was_shared(top: Path, base: str, ports: Ports) -> bool:
     """Return whether several nodes have met in this folder for a job of this name."""
-    starts = (known.start for known in _known(top, base) if known.start)
+    starts = (known.start for known in _known(top, base, ports.files) if known.start)
     return any(len(start.nodes) > 1 and not start.host for start in starts)
 
 
-def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
+def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place, ports: Ports) -> Choice:
     """Claim the next start of a job. Raises `UsageError`, `StillRunning` or `AlreadyFinished`."""
-    check_not_finished(top, wanted, place)
-    earlier = _known(top, wanted.base)
+    check_not_finished(top, wanted, place, ports)
+    earlier = _known(top, wanted.base, ports.files)
     same = [known for known in earlier if _is_same(known, wanted, place)]
     of_group = [known for known in earlier if _is_of_group(known, wanted, place)]
     for known in of_group:
-        if _is_running(known, place):
+        if _is_running(known, place, ports.clock):
             raise StillRunning(known.job.name)
     if wish.continues:
-        return _continue_named(top, wanted, wish.continues, place)
+        return _continue_named(top, wanted, wish.continues, place, ports)
     reruns = [known for known in same if _is_rerun(known, place)]
     note = ""
     for known in reruns or ([] if wish.is_fresh else same[:1]):
         if known.has_finished:
             note = f"{known.job.name}, with the same command, has finished"
-        elif not _is_running(known, place) and _claim_start(known.job, known.number + 1):
+        elif not _is_running(known, place, ports.clock) and _claim_start(known.job, known.number + 1):
             text = f"it continues its start {known.number}; --fresh would begin a new job instead"
             return Choice(known.job, known.number + 1, False, text)
         elif known in of_group:  # its folder had only stalled during the first look
@@ -205,25 +211,25 @@ def choose(top: Path, wanted: JobRecord, wish: Wish, place: Place) -> Choice:
         note = f"it does not continue {name}, since {why}; `--continue {name}` would"
     if wish.why_no_new_job:
         raise UsageError(wish.why_no_new_job)
-    job = create(top, wanted)
+    job = create(top, wanted, ports)
     return Choice(job, 1, True, f"it is a new job: {note}" if note else "it is a new job")
 
 
-def create(top: Path, record: JobRecord) -> JobFolder:
+def create(top: Path, record: JobRecord, ports: Ports = SYSTEM_PORTS) -> JobFolder:
     """Create a job under the first free name, with its first start claimed."""
     base = record.base
     if record.in_site_fleet:  # there, checkpoints are found by name among the jobs of all the user's folders
-        base = f"{base}-{secrets.token_hex(3)}"
-    taken = set(shared_files.names(top / JOBS))
+        base = f"{base}-{ports.token_hex(3)}"
+    taken = set(ports.files.names(top / JOBS))
     for name in itertools.chain([base], (f"{base}-{number}" for number in itertools.count(2))):
-        job = JobFolder(top / JOBS / name)
+        job = JobFolder(top / JOBS / name, ports.files)
         with contextlib.suppress(FileExistsError):
             if name not in taken and name != "fleet":
                 job.path.mkdir(mode=0o700)
                 break
     make_folders(job)
     _claim_start(job, 1)
-    shared_files.overwrite(job.record_file, record)
+    job.files.overwrite(job.record_file, record)
     return job
 
 
@@ -231,7 +237,7 @@ def make_folders(job: JobFolder) -> None:
     """Create those that a job has from its beginning. A bucket keeps no empty ones."""
     for folder in (job.starts, job.terms, job.checkpoints, job.output, job.home):
         folder.mkdir(mode=0o700, exist_ok=True)
-    if newest := shared_files.newest(job.starts):
+    if newest := job.files.newest(job.starts):
         members_folder(job, newest).mkdir(mode=0o700, exist_ok=True)
 
 
@@ -240,7 +246,7 @@ def prepare_keys(job: JobFolder) -> None:
     from gridctl.trust import Authority
 
     trust = job.home / "trust"
-    if "trust" not in shared_files.names(job.home):
+    if "trust" not in job.files.names(job.home):
         Authority.for_job(trust, job.name.replace(":", "-").strip("._-")[:63] or "job")
         return
     (trust / "lock").unlink(missing_ok=True)  # NFS keeps the lock of a machine that has died
@@ -259,46 +265,46 @@ def node_trust(job: JobFolder, node: str, address: str) -> dict[str, bytes]:
 
 def has_checkpoint(job: JobFolder) -> bool:
     """Return whether any rank has ever completed its part of a checkpoint, and it is still there."""
-    return any(_manifests_below(job.checkpoints))
+    return any(_manifests_below(job.files, job.checkpoints))
 
 
 def newest_checkpoint_unix_s(job: JobFolder) -> float:
     """Return when a rank last completed its part of a checkpoint; 0 if none has. Raises `OSError`."""
-    return max((path.stat().st_mtime for path in _manifests_below(job.checkpoints)), default=0.0)
+    return max((path.stat().st_mtime for path in _manifests_below(job.files, job.checkpoints)), default=0.0)
 
 
-def _manifests_below(folder: Path, depth: int = 4) -> Iterator[Path]:
+def _manifests_below(files: Folder, folder: Path, depth: int = 4) -> Iterator[Path]:
     """They lie in JOB/SERIES/NODE/KEY."""
-    for name in shared_files.names(folder):
+    for name in files.names(folder):
         if not depth and name.endswith(".manifest"):
             yield folder / name
         elif depth and not name.startswith("."):
-            yield from _manifests_below(folder / name, depth - 1)
+            yield from _manifests_below(files, folder / name, depth - 1)
 
 
-def _known(top: Path, base: str | None) -> list[_Known]:
+def _known(top: Path, base: str | None, files: Folder) -> list[_Known]:
     """Return the jobs that were asked for under this name, or all; the newest first."""
     found = []
-    for job in jobs_in(top):
-        record = shared_files.read(job.record_file, JobRecord)
+    for job in jobs_in(top, files):
+        record = job.files.read(job.record_file, JobRecord)
         if record and base in (None, record.base):
             found.append(_Known(job, record, *last_start(job)))
     return sorted(found, key=lambda known: -known.record.created_unix_s)
 
 
-def _continue_named(top: Path, wanted: JobRecord, name: str, place: Place) -> Choice:
-    every = _known(top, None)
+def _continue_named(top: Path, wanted: JobRecord, name: str, place: Place, ports: Ports) -> Choice:
+    every = _known(top, None, ports.files)
     known = next((known for known in every if known.job.name == name), None)
     if known is None:
         others = ", ".join(known.job.name for known in every[:5]) or "none"
         raise UsageError(f"--continue: {top} has no job {name[:80]!a}; its newest are: {others}")
     if known.record.in_site_fleet != wanted.in_site_fleet:
         raise UsageError(f"--continue: {name} has its keys and checkpoints in another fleet than this launch")
-    if _is_running(known, place) or not _claim_start(known.job, known.number + 1):
+    if _is_running(known, place, ports.clock) or not _claim_start(known.job, known.number + 1):
         raise UsageError(f"--continue: {name} is still running: end it first")
     changed = difference(known.record, wanted)
     kept = msgspec.structs.replace(wanted, base=known.record.base, created_unix_s=known.record.created_unix_s)
-    shared_files.overwrite(known.job.record_file, kept)
+    ports.files.overwrite(known.job.record_file, kept)
     note = f"it continues its start {known.number}"
     return Choice(known.job, known.number + 1, False, f"{note}, ALTHOUGH {changed}" if changed else note)
 
@@ -320,31 +326,31 @@ def _is_rerun(known: _Known, place: Place) -> bool:
     return place.started_by.replaces_launchers or place.requeues > known.start.requeues
 
 
-def _is_running(known: _Known, place: Place) -> bool:
+def _is_running(known: _Known, place: Place, clock: Clock) -> bool:
     """If its nodes have vanished, only their silence tells. That takes some seconds."""
     job = known.job
     if place.started_by.can_requeue and _is_rerun(known, place):
         return False
     if known.start and known.start.bucket:  # only the host asks, and it has waited for the last one
         return False
-    if job.ending(known.number) or shared_files.now_unix_s(job.top / JOBS) - job.active_unix_s() > STALE_S:
+    if job.ending(known.number) or job.files.now_unix_s(job.top / JOBS) - job.active_unix_s() > STALE_S:
         return False
     first = _heartbeats(job, known.number)
     watched_s = 0.0
     while job.ending(known.number) is None and watched_s < 2 * LEADER_SILENT_S:
-        looked_s = time.monotonic()
+        looked_s = clock.monotonic_s()
         if _heartbeats(job, known.number) != first:
             return True
-        time.sleep(_POLL_S)
+        clock.sleep(_POLL_S)
         # If this launcher was suspended or its folder stalled, so may the job's have been.
-        watched_s += min(time.monotonic() - looked_s, BEAT_S)
+        watched_s += min(clock.monotonic_s() - looked_s, BEAT_S)
     return False
 
 
 def _heartbeats(job: JobFolder, start: int) -> list[object]:
     """Return those of all launchers, since a job lives on while it has no leader."""
     folder = members_folder(job, start)
-    members = (shared_files.read(folder / name, Member) for name in sorted(shared_files.names(folder)))
+    members = (job.files.read(folder / name, Member) for name in sorted(job.files.names(folder)))
     return [job.newest_term(), *members]
 
 

@@ -3,8 +3,6 @@
 import contextlib
 import logging
 import signal
-import threading
-import time
 from collections.abc import Collection
 
 from msgspec.structs import replace
@@ -17,13 +15,13 @@ from gridagent.job.timeouts import BATCH_NODE_LOST_S
 from gridagent.job.view import JobView, LostBatchNode, Nodes
 from gridagent.runner.placement import requeue
 from gridagent.wire.heartbeats import Member, RunnerExit, Stop
-from gridctl.common import job_losses, shared_files
+from gridctl.common import job_losses
 from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, StopRequest, Term
 from gridctl.launch import banner, jobs, settings
 from gridctl.launch.election import Silence
 from gridctl.launch.gathering import Launch
 from gridctl.launch.heartbeats import Heartbeats
-from gridctl.launch.notices import any_problem, say
+from gridctl.launch.notices import any_problem
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.records import JobRecord, Seat, Start, members_folder
 from gridctl.launch.reporter import LastSave, Reporter
@@ -62,6 +60,9 @@ class Leader:
         lost: Collection[str],
         may_give_way: bool,
     ) -> None:
+        ports = launch.ports
+        self._ports = ports
+        self._clock = ports.clock
         self.record = Term(start=seat.start, node=seat.node, lost=sorted({*lost} - {seat.node}))
         self.stop: Stop | None = None
         self.ending: Ending | None = None  #: set once nothing is left to do
@@ -72,23 +73,24 @@ class Leader:
         self._controller = controller
         self._may_give_way = may_give_way
         self._period_s = max(BEAT_S, launch.place.total / 100)
-        self._room = WaitingRoom(launch.top, launch.place.group, is_new=launch.place.shares_log)
-        self._reporter = Reporter(job, seat.start, launch.line, controller)
-        self._space = SpaceCheck(job, seat.node)
-        self._beats = Heartbeats(members_folder(job, seat.start), start, seat.node, lost, self._period_s)
+        self._room = WaitingRoom(launch.top, launch.place.group, ports, is_new=launch.place.shares_log)
+        self._reporter = Reporter(job, seat.start, launch.line, controller, ports)
+        self._space = SpaceCheck(job, seat.node, ports.clock)
+        self._beats = Heartbeats(
+            members_folder(job, seat.start), start, seat.node, lost, self._period_s, ports
+        )
         self._members = self._beats.members
         self._has_lacked_space = False
         self._replaced: set[str] = set()  #: gone while the controller was there to recover their ranks
         self._recovered: set[str] = set()  #: gone, and the job has run without them
-        self._without_ranks = Silence(self._period_s)
-        self._cut_off = Silence(self._period_s)
+        self._without_ranks = Silence(ports.clock, self._period_s)
+        self._cut_off = Silence(ports.clock, self._period_s)
         self._urls: dict[str, str] | None = None
         self._batch_host: str | None = None
         self._problem = ""
-        self._wake = threading.Event()
+        self._wake = ports.clock.event()
         self._is_closing = False
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
+        self._thread = ports.clock.start_thread(self._run)
 
     def wake(self) -> None:
         """Look at the heartbeats now."""
@@ -103,7 +105,7 @@ class Leader:
             self._controller.close(wait_s=0.0)
 
     def _run(self) -> None:
-        began_s = time.monotonic()
+        began_s = self._clock.monotonic_s()
         while not (self._is_closing or self.ending):
             self._wake.clear()
             try:
@@ -112,10 +114,14 @@ class Leader:
             except Exception as error:  # the training must go on whatever happens here
                 problem = any_problem(self._job.top, error)
                 if problem != self._problem:
-                    say(f"the leader on {self._seat.node} has a problem, and tries again: {problem}")
+                    self._ports.say(
+                        f"the leader on {self._seat.node} has a problem, and tries again: {problem}"
+                    )
                     log.debug("the leader's traceback", exc_info=True)
                 self._problem = problem
-            is_changing = time.monotonic() - began_s < _EAGER_S or any(m.exits for m in self._beats.live)
+            is_changing = self._clock.monotonic_s() - began_s < _EAGER_S or any(
+                m.exits for m in self._beats.live
+            )
             self._wake.wait(self._period_s * (_EAGER_PAUSE_S if is_changing else 1.0))
 
     def _tick(self) -> None:
@@ -136,7 +142,7 @@ class Leader:
         are_done = bool(live) and all(member.is_done for member in live)
         if self.stop is None or are_done:
             view = JobView(ordered=self.stop, nodes=self._nodes(live, is_protected=not unprotected))
-            if stop := decide(view, time.monotonic()).stop:
+            if stop := decide(view, self._clock.monotonic_s()).stop:
                 self.stop = replace(stop, unheard=stop.unheard or lost)
         is_ending = bool(self.stop) or end_rules.is_ending(self._beats.fresh)
         if not is_ending:
@@ -167,14 +173,18 @@ class Leader:
     def _announce_lost_spares(self) -> None:
         for member in self._beats.gone:
             if member.is_spare and member.name not in self.record.lost:
-                say(f"the spare {member.name} is lost. Run the same line on another node, and it joins")
+                self._ports.say(
+                    f"the spare {member.name} is lost. Run the same line on another node, and it joins"
+                )
 
     def _announce_edits(self) -> None:
         """A restart runs the files as they are now, which their author may have meant for another job."""
         attempt = self._beats.attempt
         if attempt > self.record.attempt and (changed := self._launch.script.changed_files()):
             names = join_names(changed)
-            say(f"WARNING: the ranks have restarted with files that were EDITED since the launch: {names}")
+            self._ports.say(
+                f"WARNING: the ranks have restarted with files that were EDITED since the launch: {names}"
+            )
 
     def _seat_late_nodes(self, live: list[Member]) -> None:
         """Take a launcher that comes late, or in place of a lost one, as a spare."""
@@ -216,14 +226,14 @@ class Leader:
         unprotected = lack or trouble
         if unprotected != before:
             text = f"the job is UNPROTECTED, and trains on: {unprotected}"
-            say(text if unprotected else "the job is protected again")
+            self._ports.say(text if unprotected else "the job is protected again")
             self.record = replace(self.record, unprotected=unprotected)
         listening = sum(bool(member.url and not member.agent_problem) for member in self._beats.fresh)
         is_cut_off = (
             controller.reachable is not None and listening > 2 and 2 * controller.reachable < listening
         )
         if (
-            self._cut_off.observe(None if is_cut_off else time.monotonic()) > _CUT_OFF_S
+            self._cut_off.observe(None if is_cut_off else self._clock.monotonic_s()) > _CUT_OFF_S
             and self._may_give_way
         ):
             self.record = replace(self.record, has_resigned=True)
@@ -243,7 +253,7 @@ class Leader:
             unreplaced=[member for member in beats.gone if member.name not in self._replaced],
             lost=[(member, beats.silent_s(member.name)) for member in beats.gone if has_controller],
             is_protected=is_protected,
-            without_ranks_s=self._without_ranks.observe(time.monotonic() if has_ranks else None),
+            without_ranks_s=self._without_ranks.observe(self._clock.monotonic_s() if has_ranks else None),
             may_lack_node=beats.is_any_unheard_since_failure,
             stop_request=request.text if request else "",
             host=self._start.host,
@@ -307,7 +317,9 @@ class Leader:
         was_asked_to_stop = status == EXIT_STOPPED and self._stop_request() is not None
         if status == EXIT_INTERRUPTED and any(member.signal == signal.SIGINT for member in live):
             with contextlib.suppress(OSError):  # the controller journals it as it does `gridctl jobs stop`
-                shared_files.claim(self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C"))
+                self._job.files.claim(
+                    self._job.stop_file(self._seat.start), StopRequest("a person", "Ctrl-C")
+                )
         digest, states, save = self._close_controller(status)
         self._keep_sites_remarks(exits)
         cause = why or _signal_of(live) or self._reporter.last_fault
@@ -327,7 +339,7 @@ class Leader:
         may_requeue = self._launch.place.started_by.can_requeue and not (was_asked_to_stop or advice)
         if may_requeue and (status == EXIT_REQUEUE or self._lost_batch_node()):
             if self._launch.place.shares_log:  # srun passes nothing on after a requeue
-                say(*banner.last_lines(self._job.name, ending))
+                self._ports.say(*banner.last_lines(self._job.name, ending))
                 ending = replace(ending, speaker="")
             if status == 0:
                 self._write(ending)
@@ -345,7 +357,7 @@ class Leader:
         """Return its last answers: the digest, the nodes' states, and what was saved."""
         if (controller := self._controller) is None:
             return [], {}, LastSave()
-        record = shared_files.read(self._job.record_file, JobRecord)
+        record = self._job.files.read(self._job.record_file, JobRecord)
         digest = controller.digest(record.created_unix_s if record else 0.0, self._job.name if status else "")
         self._reporter.report(is_last=True, was_stopped=bool(status))
         states = controller.node_states()
@@ -369,14 +381,14 @@ class Leader:
         lost = [m.name for m in self._beats.gone if m.busy and not (m.has_left or m.name in self._recovered)]
         if not lost:
             return ""
-        lost_unix_s = time.time() - max(map(self._beats.silent_s, lost))
+        lost_unix_s = self._clock.unix_s() - max(map(self._beats.silent_s, lost))
         loss = job_losses.Loss(t_unix_s=lost_unix_s, what=f"it has lost {join_names(lost)}", nodes=lost)
         job_losses.record(self._job, self._seat.start, loss)
         return loss.what
 
     def _write(self, ending: Ending) -> None:
         with contextlib.suppress(OSError):  # on a full disk the heartbeat tells the others
-            shared_files.overwrite(self._job.ending_file(self._seat.start), ending)
+            self._job.files.overwrite(self._job.ending_file(self._seat.start), ending)
 
 
 def _signal_of(live: list[Member]) -> str:

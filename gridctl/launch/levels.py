@@ -10,7 +10,6 @@ from pathlib import Path
 from gridagent.inject import constants as names
 from gridagent.inject.frameworks import BY_NAME
 from gridagent.wire.levels import CHECKPOINT, LIVE, Lowering
-from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.launch.job_id import job_id
 from gridctl.launch.records import Start
@@ -101,10 +100,10 @@ def carried_saves_variables(folder: Path, *, has_save: bool) -> dict[str, str]:
 
 def kept_lowering(job: JobFolder) -> Lowering | None:
     """Return the step down that an earlier start has confirmed. Raises `OSError`."""
-    return shared_files.read(job.lowering_file, Lowering)
+    return job.files.read(job.lowering_file, Lowering)
 
 
 def keep_lowering(job: JobFolder, lowering: Lowering) -> None:
     """Have later starts stay at that level. If the folder fails, they find the fault again."""
     with contextlib.suppress(OSError):
-        shared_files.overwrite(job.lowering_file, lowering)
+        job.files.overwrite(job.lowering_file, lowering)

@@ -41,6 +41,7 @@ from gridctl.launch.arrival import Arrival
 from gridctl.launch.gathering import Launch
 from gridctl.launch.node import Node, RankLine, Seated
 from gridctl.launch.notices import LaunchFailed, folder_problem, say
+from gridctl.launch.ports import SYSTEM_PORTS
 from gridctl.launch.processes import Signals, adopt_orphans
 from gridctl.launch.records import Applicant, Seat
 from gridctl.launch.runners import rank_variables
@@ -144,7 +145,7 @@ def run(options: Options) -> int:
                 if not (launch.place.shares_log and seated.position):
                     say(seated.why)
                 return seated.status
-            node = _prepare(options, arrival.launch, seated, signals, cpus, secret=secret)
+            node = prepare_node(options, arrival.launch, seated, signals, cpus, secret=secret)
         except OSError as error:
             raise LaunchFailed(folder_problem(launch.top, error)) from error
         if seated.seat.position:
@@ -200,6 +201,7 @@ def _resolve(options: Options) -> Launch:
     if options.given:
         line = own_line.to_keep(options.given, script, place, os.environ, is_in_bucket=bool(options.bucket))
     return Launch(
+        ports=SYSTEM_PORTS,
         top=top,
         place=place,
         script=script,
@@ -235,7 +237,7 @@ def _runner_options(options: Options, launch: Launch) -> list[str]:
     return words
 
 
-def _prepare(
+def prepare_node(
     options: Options,
     launch: Launch,
     seated: Seated,
@@ -248,10 +250,10 @@ def _prepare(
     seat, start = seated.seat, seated.start
     restarts_max = int(options.restarts["--max-restarts"])
     if seat.position >= len(start.nodes):
-        say(f"{seat.node} joins the running job {seat.job} as a spare")
+        launch.ports.say(f"{seat.node} joins the running job {seat.job} as a spare")
     elif not (launch.place.shares_log and seat.position):
         notifies = bool(launch.notify) or (launch.top / "notify.toml").exists()
-        say(
+        launch.ports.say(
             *banner.first_lines(
                 launch, seat.job, start, restarts_max=restarts_max, notifies=notifies, has_secret=bool(secret)
             )
@@ -262,7 +264,7 @@ def _prepare(
         program.append("--fresh")
     run_id = options.rendezvous.rdzv_id or seat.job
     environ = rank_variables(
-        os.environ,
+        launch.ports.environ,
         start,
         nodes=start.training_nodes or launch.place.nodes,
         ranks_per_node=launch.ranks_per_node,
@@ -274,6 +276,6 @@ def _prepare(
     environ |= {USES_ALL_RESTARTS: "1"} if options.uses_all_restarts else {}
     log_folder = own_ranks.make_log_folder(options.extras, run_id)
     if log_folder and not options.extras.log_dir:
-        say(f"the ranks' output is written to {log_folder}")
+        launch.ports.say(f"the ranks' output is written to {log_folder}")
     own = own_ranks.OwnRanks(options.extras, log_folder, cpus)
     return Node(launch, seated, RankLine(program=program, environ=environ, own=own), signals, secret)

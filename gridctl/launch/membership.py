@@ -4,8 +4,6 @@ All of it happens in one thread. A folder that hangs must not keep a signal from
 """
 
 import logging
-import threading
-import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -19,7 +17,8 @@ from gridctl.common.job_folder import BEAT_S, Ending, JobFolder, Term
 from gridctl.launch.contact import Contact
 from gridctl.launch.election import Election, Silence, turn_of
 from gridctl.launch.leader import Leader
-from gridctl.launch.notices import HostHasProblem, any_problem, say
+from gridctl.launch.notices import HostHasProblem, any_problem
+from gridctl.launch.ports import Ports
 from gridctl.launch.records import Seat, Start
 
 _EAGER_PAUSE_S = 0.1
@@ -55,16 +54,19 @@ class Membership:
         own: Member,
         lead: Callable[[int, list[str], bool], Leader],
         on_news: Callable[[], None],
+        ports: Ports,
         *,
         has_own_log: bool = False,
     ) -> None:
+        self._ports = ports
+        self._clock = ports.clock
         self.stop: Stop | None = None
         self.ending: Ending | None = None
         self.is_job_ending = False
         self.is_told_alone = False  #: this node has got a signal, and the job goes on without it
         self.has_told_fault = False  #: as in `Term`
-        self.heard_s = time.monotonic()  #: when a leader was last heard
-        self.folder_news = FolderNews(time.monotonic(), 0)
+        self.heard_s = self._clock.monotonic_s()  #: when a leader was last heard
+        self.folder_news = FolderNews(self._clock.monotonic_s(), 0)
         self._job = job
         self._seat = seat
         self._own = own
@@ -73,9 +75,9 @@ class Membership:
         self._contact = contact
         self._start = start
         turn = turn_of(seat.position, len(start.nodes)) if start.shares_folder else 0
-        self._election = Election(job, seat.start, seat.node, turn)
-        self._blocked = Silence()
-        self._unreached = Silence()
+        self._election = Election(job, seat.start, seat.node, turn, ports.clock)
+        self._blocked = Silence(ports.clock)
+        self._unreached = Silence(ports.clock)
         self._host_answers = 0  #: how often it has shown that it lives, without news of a leader
         self.has_lost_host = False
         self._leader: Leader | None = None
@@ -86,10 +88,9 @@ class Membership:
         self._pause_looks = 0  #: the leader's, as last seen
         self._gave_way_s = float("-inf")
         self._problem = ""
-        self._wake = threading.Event()
+        self._wake = ports.clock.event()
         self._is_closing = False
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
+        self._thread = ports.clock.start_thread(self._run)
 
     @property
     def is_superseded(self) -> bool:
@@ -145,16 +146,16 @@ class Membership:
             has_ranks=bool(self._own.busy),
             is_blocked=self._own.is_blocked and is_steady,
         )
-        if stop := decide(JobView(host=host), time.monotonic()).stop:
+        if stop := decide(JobView(host=host), self._clock.monotonic_s()).stop:
             self.has_lost_host = True
             self.stop = self.stop or stop
             self._on_news()
 
     def _note_problem(self, problem: str) -> None:
         if problem and not self._problem:
-            say(f"the job may be UNPROTECTED on {self._seat.node}, and trains on: {problem}")
+            self._ports.say(f"the job may be UNPROTECTED on {self._seat.node}, and trains on: {problem}")
         elif self._problem and not problem:
-            say(f"{self._seat.node} can use the job's folder again")
+            self._ports.say(f"{self._seat.node} can use the job's folder again")
         self._problem = problem
 
     def _tick(self, *, is_last: bool) -> None:
@@ -162,7 +163,7 @@ class Membership:
         if self.ending:
             return
         self._beat += 1
-        began_s = time.monotonic()
+        began_s = self._clock.monotonic_s()
         contact.write_heartbeat(replace(self._own, beat=self._beat))
         before = election.leader
         ending = contact.ending() if self._own.is_done and not self._leader else None
@@ -176,7 +177,7 @@ class Membership:
             self.is_told_alone = seat.node in record.told_alone
             self.stop = self.stop or self._order_in(record)
             if record != before:
-                self.heard_s = time.monotonic()
+                self.heard_s = self._clock.monotonic_s()
             self._note_folder_news(record, min(began_s, contact.confirmed_s))
             is_stopping = self.stop is not None
             if (
@@ -204,7 +205,7 @@ class Membership:
     def _repeat(self, news: list[str]) -> None:
         is_due = self._has_own_log and self._news is not None and not self._leader
         if is_due and (lines := added_lines(self._news or [], news)):
-            say(*lines)
+            self._ports.say(*lines)
         self._news = news
 
     def _end_warning(self, record: Term) -> None:
@@ -213,7 +214,7 @@ class Membership:
             self._has_warned = bool(self._leader.record.unprotected)
         elif self._has_warned and record.node != self._seat.node and record.url and not record.unprotected:
             self._has_warned = False
-            say("the job is protected again")
+            self._ports.say("the job is protected again")
 
     def _order_in(self, record: Term) -> Stop | None:
         stop = Stop(*record.stop, record.ruling, record.lost) if record.stop else None
@@ -226,18 +227,20 @@ class Membership:
             self._leader = None
         if election.term and not self._leader:
             if election.leader:
-                say(f"{self._seat.node} takes over from {election.leader.node}, and runs the controller")
+                self._ports.say(
+                    f"{self._seat.node} takes over from {election.leader.node}, and runs the controller"
+                )
                 if election.leader.status is not None:  # it has ended a job that goes on here
                     self._job.ending_file(self._seat.start).unlink(missing_ok=True)
             lost = election.leader.lost if election.leader else []
             may_give_way = (
-                self._start.shares_folder and time.monotonic() - self._gave_way_s > _GIVE_WAY_AGAIN_S
+                self._start.shares_folder and self._clock.monotonic_s() - self._gave_way_s > _GIVE_WAY_AGAIN_S
             )
             self._leader = self._lead(election.term, lost, may_give_way)
         if leader := self._leader:
             record = leader.record
             if record.has_resigned:
-                self._gave_way_s = time.monotonic()
+                self._gave_way_s = self._clock.monotonic_s()
             resigns = record.has_resigned or (is_last and not leader.ending)
             if resigns:
                 leader.close()

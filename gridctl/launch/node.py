@@ -2,18 +2,14 @@
 
 import contextlib
 import logging
-import os
-import select
 import signal
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gridagent.job.decide import decide
 from gridagent.job.status import EXIT_INTERRUPTED, EXIT_REQUEUE, EXIT_STOPPED
 from gridagent.job.view import JobView, OwnNode
-from gridagent.runner.relay import NOTICES, Witness
-from gridagent.runner.tree import descendants
+from gridagent.runner.relay import NOTICES
 from gridagent.wire.heartbeats import Member
 from gridagent.wire.levels import RESTART
 from gridctl.common.bucket_output import BucketOutput
@@ -27,11 +23,9 @@ from gridctl.launch.job_id import job_id
 from gridctl.launch.kept_checkpoints import KeptCheckpoints
 from gridctl.launch.leader import Leader
 from gridctl.launch.membership import Membership
-from gridctl.launch.notices import say
-from gridctl.launch.output_copy import OutputCopy
 from gridctl.launch.own_controller import OwnController
 from gridctl.launch.own_ranks import OwnRanks, pass_error_on
-from gridctl.launch.processes import Signals, end_descendants, left_by_ranks
+from gridctl.launch.processes import Signals
 from gridctl.launch.records import Seat, Start
 from gridctl.launch.runners import Runners
 from gridctl.launch.scratch import Scratch
@@ -80,6 +74,9 @@ class Node:
         self, launch: Launch, seated: Seated, line: RankLine, signals: Signals, secret: str = ""
     ) -> None:
         job, seat, start = seated.job, seated.seat, seated.start
+        ports = launch.ports
+        self._ports = ports
+        self._clock = ports.clock
         self._part = seated.part
         self._contact = seated.contact
         self._launch = launch
@@ -88,21 +85,21 @@ class Node:
         self._start = start
         self._address = seated.address
         self._signals = signals
-        self._inherited = descendants()  #: the user's own processes, which are not ours to end
+        self._inherited = ports.processes.descendants()  #: the user's own, which are not ours to end
         self._scratch: Scratch | None = None
         self._agent: parts.Agent | None = None
         self._kept_checkpoints: KeptCheckpoints | None = None
         self._saves: BucketSaves | None = None
         self._has_finished = False
         if not start.in_site_fleet:
-            self._scratch = Scratch()
+            self._scratch = ports.scratch()
             keys: dict[str, object] = (
                 {"check": ["/bin/sh", "-c", launch.node_check]} if launch.node_check else {}
             )
             keys |= {"checkpoint_object": f"{start.bucket}/checkpoints"} if start.bucket else {}
             own_disk = None if start.shares_folder else seated.part.path
             if start.bucket:
-                self._kept_checkpoints = KeptCheckpoints(
+                self._kept_checkpoints = ports.kept_checkpoints(
                     self._scratch.disk.parent, start.bucket, job_id(seated.part, start)
                 )
                 own_disk = self._kept_checkpoints.path
@@ -116,6 +113,7 @@ class Node:
                 seat.node,
                 seated.address,
                 keys,
+                ports,
                 own_disk=own_disk,
                 trust=seated.trust,
             )
@@ -127,18 +125,18 @@ class Node:
             self._own = replace(line.own, log_folder=str(self._scratch.disk / "logs"))
         first_rank = start.first_rank(seat.position, launch.ranks_per_node)
         self._runners = Runners(
-            program, launch.script.command, line.environ, seat.position, first_rank, self._own
+            program, launch.script.command, line.environ, seat.position, first_rank, self._own, ports
         )
         self._kill_s: float | None = None  #: when runners that were told to end are killed
         self._told_to_end_s = 0.0
         self._has_announced_grace = False
         self._is_saving = False
-        self._leaderless = Silence(_TICK_S)  #: counts once all runners have exited
+        self._leaderless = Silence(ports.clock, _TICK_S)  #: counts once all runners have exited
         self._url = ""
         #: The level that the job's log has named last.
         self._level = RESTART if start.level == RESTART or not launch.script.framework else ""
         self._kept = ""  #: the level at which the job has been told to stay
-        self._witness = Witness(own_session=True)
+        self._witness = ports.processes.start_witness()
 
     def run(self) -> Ending:
         """Run until the job has ended, or this node leaves it. Nothing of the node is left afterwards."""
@@ -153,11 +151,13 @@ class Node:
                 target = self._part.output / self._seat.node
                 self._scratch.keep_if_killed(agent.home / "output", target)
                 bucket = BucketOutput(self._start.bucket, self._seat.job) if self._start.bucket else None
-                copy = OutputCopy(agent.home / "output", agent.log, target, self._seat.start, bucket)
+                copy = self._ports.output_copy(
+                    agent.home / "output", agent.log, target, self._seat.start, bucket
+                )
                 stack.callback(copy.close)
             janitors = [self._scratch.janitor_pid] if self._scratch else []
             kept = [*self._inherited, *janitors]
-            stack.callback(end_descendants, kept)
+            stack.callback(self._ports.processes.end_descendants, kept)
             stack.callback(self._witness.close)
             if agent:
                 stack.callback(agent.stop)
@@ -174,15 +174,16 @@ class Node:
                 self._report(None),
                 self._lead,
                 self._signals.wake,
+                self._ports,
                 has_own_log=not self._launch.place.shares_log,
             )
             stack.callback(membership.close)
             ending = self._loop(membership)
             self._has_finished = ending.status == 0
             if self._has_finished:
-                kept += left_by_ranks()
+                kept += self._ports.processes.left_by_ranks()
             else:
-                pass_error_on(self._own.log_folder, os.environ)
+                pass_error_on(self._own.log_folder, self._ports.environ)
             return ending
 
     def _leave_last_state(self) -> None:
@@ -193,7 +194,8 @@ class Node:
     def _lead(self, term: int, lost: list[str], may_give_way: bool) -> Leader:
         controller = None
         if self._scratch and not self._start.folder_lack:
-            controller = OwnController(parts.Controller(self._job, self._scratch, term, self._address))
+            daemon = parts.Controller(self._job, self._scratch, term, self._address, self._ports)
+            controller = OwnController(daemon, self._ports)
         return Leader(
             self._launch, self._job, self._seat, self._start, controller, lost=lost, may_give_way=may_give_way
         )
@@ -209,7 +211,7 @@ class Node:
             self._announce_levels()
             notices = self._runners.take_notices()
             if notices and not membership.has_told_fault:
-                say(*notices)
+                self._ports.say(*notices)
             self._tend_agent()
             own = self._report(membership)
             membership.report(own)
@@ -217,8 +219,9 @@ class Node:
                 return ending
             is_starting = self._agent is not None and self._agent.is_running and not self._url
             timeout_s = _EAGER_TICK_S if is_starting else _TICK_S
-            if select.select([self._signals.pipe, *self._runners.pipes], [], [], timeout_s)[0]:
-                time.sleep(_EAGER_TICK_S / 5)  # a runner closes its pipe a moment before it can be waited for
+            if self._signals.wait(self._runners.pipes, timeout_s):
+                # A runner closes its pipe a moment before it can be waited for.
+                self._clock.sleep(_EAGER_TICK_S / 5)
 
     def _announce_levels(self) -> None:
         """Say what the ranks have reported that protects the job, and keep a step down that has helped."""
@@ -227,10 +230,10 @@ class Node:
             if lowering and lowering.is_confirmed and lowering.level not in (self._start.level, self._kept):
                 self._kept = lowering.level
                 levels.keep_lowering(self._job, lowering)
-                say(banner.own_fault_line(self._job.name, lowering))
+                self._ports.say(banner.own_fault_line(self._job.name, lowering))
             if level.in_effect[0] != self._level:
                 self._level = level.in_effect[0]
-                say(*banner.level_lines(level))
+                self._ports.say(*banner.level_lines(level))
 
     def _tend_agent(self) -> None:
         if (agent := self._agent) is None or self._start.folder_lack:
@@ -243,9 +246,11 @@ class Node:
             agent.problem = repr(error)
         self._url = agent.url or self._url
         if agent.problem and not before:
-            say(f"{self._seat.node} is UNPROTECTED, and trains on: its agent fails ({agent.problem})")
+            self._ports.say(
+                f"{self._seat.node} is UNPROTECTED, and trains on: its agent fails ({agent.problem})"
+            )
         elif before and not agent.problem:
-            say(f"{self._seat.node} is protected again")
+            self._ports.say(f"{self._seat.node} is protected again")
 
     def _pass_signals_on(self, membership: Membership) -> None:
         for number in self._signals.take():
@@ -260,17 +265,19 @@ class Node:
             self._runners.send_signal(signal.SIGTERM)
             may_save = stop.status in (EXIT_REQUEUE, EXIT_STOPPED) and not membership.has_lost_host
             self._end_within(_TERMINATED_S if may_save else _INTERRUPTED_S)
-        if membership.is_superseded or (self._kill_s is not None and time.monotonic() > self._kill_s):
+        if membership.is_superseded or (
+            self._kill_s is not None and self._clock.monotonic_s() > self._kill_s
+        ):
             self._runners.send_signal(signal.SIGKILL)
 
     def _announce_long_grace(self) -> None:
         """Say once why ranks that torchrun would have killed by now are still there."""
-        now_s = time.monotonic()
+        now_s = self._clock.monotonic_s()
         if self._kill_s is None or self._has_announced_grace or not self._runners.busy:
             return
         if self._told_to_end_s + _INTERRUPTED_S < now_s < self._kill_s - _TICK_S:
             self._has_announced_grace = True
-            say(
+            self._ports.say(
                 f"the ranks on {self._seat.node} have not ended yet, and may be saving. They are killed in"
                 f" {self._kill_s - now_s:.0f} s, or at Ctrl-C; --shutdown-timeout sets that time"
             )
@@ -285,13 +292,15 @@ class Node:
         self._kill_s = None
         self._end_within(_TERMINATED_S)
         if is_here and not (self._launch.place.shares_log and self._seat.position):
-            say("Ctrl-C: the job saves a checkpoint, and then stops. Press Ctrl-C again to end it at once")
+            self._ports.say(
+                "Ctrl-C: the job saves a checkpoint, and then stops. Press Ctrl-C again to end it at once"
+            )
 
     def _end_within(self, grace_s: float) -> None:
         given_s = self._own.extras.shutdown_s
         grace_s = grace_s if given_s is None else given_s
-        self._told_to_end_s = self._told_to_end_s or time.monotonic()
-        self._kill_s = min(self._kill_s or float("inf"), time.monotonic() + grace_s)
+        self._told_to_end_s = self._told_to_end_s or self._clock.monotonic_s()
+        self._kill_s = min(self._kill_s or float("inf"), self._clock.monotonic_s() + grace_s)
 
     def _report(self, membership: Membership | None) -> Member:
         runners = self._runners
@@ -299,7 +308,7 @@ class Node:
             name=self._seat.node,
             position=self._seat.position,
             index=self._launch.place.index,
-            slurm_node=os.environ.get("SLURMD_NODENAME", ""),
+            slurm_node=self._ports.environ.get("SLURMD_NODENAME", ""),
             url=self._url,
             agent_problem=self._agent.problem if self._agent else "",
             busy=runners.busy,
@@ -332,5 +341,5 @@ class Node:
             lost_host=membership.stop if membership.has_lost_host else None,
             leaderless_s=self._leaderless.observe(membership.heard_s),
         )
-        decision = decide(JobView(own_node=node), time.monotonic())
+        decision = decide(JobView(own_node=node), self._clock.monotonic_s())
         return Ending(status=decision.status, why=decision.why, speaker=own.name) if decision.is_end else None

@@ -2,13 +2,13 @@
 
 import contextlib
 import math
-import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from gridctl.errors import GridctlError
 from gridctl.launch.election import Silence
 from gridctl.launch.parts import Controller
+from gridctl.launch.ports import Ports
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -30,11 +30,13 @@ _RECOVERY_S_MAX = 3600.0
 class OwnController:
     """Only for the leader's thread, but for `close`."""
 
-    def __init__(self, part: Controller) -> None:
+    def __init__(self, part: Controller, ports: Ports) -> None:
+        self._clock = ports.clock
+        self._new_client = ports.controller_client
         self._part = part
-        self._answered_s = time.monotonic()
-        self._unanswered = Silence(_ROUND_S)
-        self._unreached = Silence(_ROUND_S)
+        self._answered_s = self._clock.monotonic_s()
+        self._unanswered = Silence(ports.clock, _ROUND_S)
+        self._unreached = Silence(ports.clock, _ROUND_S)
         self._is_closed = False
         self.url = ""
         self.reachable: int | None = None  #: how many nodes it reaches; None: unknown
@@ -47,11 +49,11 @@ class OwnController:
             self.reachable = None
             if home.stopped_file.exists():
                 part.stop()
-                self._answered_s = time.monotonic()
+                self._answered_s = self._clock.monotonic_s()
                 return "a person has stopped its controller; `gridctl controller start` starts it again"
         if not self._is_closed:
             part.keep_running()
-        if part.is_running and (not self.url or time.monotonic() - self._answered_s > _ASK_S):
+        if part.is_running and (not self.url or self._clock.monotonic_s() - self._answered_s > _ASK_S):
             self._ask_health()
         silent_s = self._unanswered.observe(self._answered_s)
         if self.url and silent_s > _HUNG_S:
@@ -60,7 +62,7 @@ class OwnController:
             return f"its controller fails ({part.problem}); see {home.log}"
         if silent_s > _STARTING_S:
             return f"its controller does not answer; see {home.log}"
-        if self._unreached.observe(None if self.reachable == 0 else time.monotonic()) > _STARTING_S:
+        if self._unreached.observe(None if self.reachable == 0 else self._clock.monotonic_s()) > _STARTING_S:
             return f"its controller reaches no node; see {home.log}"
         return ""
 
@@ -68,7 +70,7 @@ class OwnController:
         """Their cause is gone, so it gets a new start, with the usual time for that."""
         if self._part.problem:
             self._part.forget_failures()
-            self._answered_s = time.monotonic()
+            self._answered_s = self._clock.monotonic_s()
 
     def close(self, wait_s: float = 15.0) -> None:
         self._is_closed = True
@@ -153,11 +155,11 @@ class OwnController:
         from gridctl.launch.progress import ControllerView
 
         with self._client() as client:
-            digest = fetch_digest(client, time.time() - since_unix_s + 1.0)
+            digest = fetch_digest(client, self._clock.unix_s() - since_unix_s + 1.0)
             found = next((one for one in client.request(routes.JOBS) if one.name == job), None)
             is_stalled = any(stall.job == job for stall in stalls_of(client))
             return ControllerView(
-                time.time(), digest, found, is_stalled, client.request(routes.STEPS, name=job)
+                self._clock.unix_s(), digest, found, is_stalled, client.request(routes.STEPS, name=job)
             )
         return None
 
@@ -170,13 +172,15 @@ class OwnController:
         from gridctl.client import routes
         from gridctl.notify.digest import after_end, lines, with_silences_cut_short
 
-        until_s = time.monotonic() + _DIGEST_WAIT_S
-        while not self.url and self._part.is_running and time.monotonic() < until_s:  # after a short job
-            time.sleep(0.05)
+        until_s = self._clock.monotonic_s() + _DIGEST_WAIT_S
+        while (
+            not self.url and self._part.is_running and self._clock.monotonic_s() < until_s
+        ):  # after a short job
+            self._clock.sleep(0.05)
             self._ask_health()
         with self._client() as client:
             digest = client.request(
-                routes.DIGEST, last_s=math.ceil(time.time() - since_unix_s + 1.0), ended=1
+                routes.DIGEST, last_s=math.ceil(self._clock.unix_s() - since_unix_s + 1.0), ended=1
             )
             digest = with_silences_cut_short(digest, stopped_job) if stopped_job else digest
             summary, _period, *rest = lines(after_end(digest), _DIGEST_ROWS_MAX)
@@ -191,11 +195,9 @@ class OwnController:
             health = client.call("GET", "/v1/health", dict[str, Any], read_s=_ANSWER_S)
             self.url = health["url"]
             self.reachable = health["nodes_reachable"]
-            self._answered_s = time.monotonic()
+            self._answered_s = self._clock.monotonic_s()
 
     @contextlib.contextmanager
     def _client(self) -> Iterator["Client"]:
-        from gridctl.client.api import Client
-
-        with contextlib.suppress(GridctlError), Client(self._part.home) as client:
+        with contextlib.suppress(GridctlError), self._new_client(self._part.home) as client:
             yield client

@@ -1,8 +1,6 @@
 """A job's own agent and controller: set each up, and start it again if it ends."""
 
 import contextlib
-import os
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -12,6 +10,7 @@ from gridctl.errors import GridctlError
 from gridctl.home import Home
 from gridctl.launch.address import with_port
 from gridctl.launch.kept_checkpoints import COPIES
+from gridctl.launch.ports import Ports
 from gridctl.launch.scratch import Scratch
 from gridctl.launch.settings import toml
 
@@ -25,7 +24,8 @@ _STOP_S = 15.0
 class SupervisedDaemon:
     """A daemon that `keep_running` starts, and starts again. `start` may raise `OSError`."""
 
-    def __init__(self, start: Callable[[], Daemon]) -> None:
+    def __init__(self, start: Callable[[], Daemon], ports: Ports) -> None:
+        self._ports = ports
         self._start = start
         self._daemon: Daemon | None = None
         self._started_s = 0.0
@@ -38,7 +38,7 @@ class SupervisedDaemon:
 
     def keep_running(self) -> None:
         """Call it periodically."""
-        age_s = time.monotonic() - self._started_s
+        age_s = self._ports.clock.monotonic_s() - self._started_s
         if self.is_running:
             if age_s > _SHORT_LIFE_S:
                 self._short_lives = 0
@@ -50,7 +50,7 @@ class SupervisedDaemon:
             self._note_end(f"signal {-status} killed it" if status < 0 else daemon.last_words(), age_s)
         if self.problem and age_s < _REST_S:
             return
-        self._started_s = time.monotonic()
+        self._started_s = self._ports.clock.monotonic_s()
         try:
             self._daemon = self._start()
         except (OSError, GridctlError) as error:
@@ -87,17 +87,16 @@ class Agent(SupervisedDaemon):
         scratch: Scratch,
         node: str,
         address: str,
-        keys: Mapping[str, object] | None = None,
-        environ: Mapping[str, str] = os.environ,
+        keys: Mapping[str, object],
+        ports: Ports,
         *,
         own_disk: Path | None = None,
         trust: Mapping[str, bytes] | None = None,
     ) -> None:
-        super().__init__(self._start_daemon)
+        super().__init__(self._start_daemon, ports)
         self._job = job
         self._node = node
         self._address = address
-        self._environ = environ
         # One level down: an agent that runs as root lets all users into its own folder.
         self.home = scratch.disk / "agent"
         self.log = scratch.disk / "agent.log"
@@ -116,7 +115,7 @@ class Agent(SupervisedDaemon):
             file = self.home / "trust" / Path(name).name
             file.touch(0o600)
             file.write_bytes(content)
-        (self.home / "agent.toml").write_text(toml({**own, **(keys or {})}), encoding="utf-8")
+        (self.home / "agent.toml").write_text(toml({**own, **keys}), encoding="utf-8")
 
     @property
     def url(self) -> str:
@@ -131,7 +130,9 @@ class Agent(SupervisedDaemon):
         if not (self.home / "trust" / "node.crt").exists():
             authority = Authority(self._job.home / "trust")
             authority.write_own_node(self.home / "trust", self._node, self._address)
-        return Daemon(["gridagent", "serve", f"--home={self.home}"], self.log, self._environ)
+        return self._ports.processes.start_daemon(
+            ["gridagent", "serve", f"--home={self.home}"], self.log, self._ports.environ
+        )
 
 
 class Controller(SupervisedDaemon):
@@ -143,9 +144,11 @@ class Controller(SupervisedDaemon):
         scratch: Scratch,
         term: int,
         address: str,
-        environ: Mapping[str, str] = os.environ,
+        ports: Ports,
     ) -> None:
-        self.home = Home(job.home, job.home, socket_file=Path(scratch.disk, f"controller-{term}.sock"))
+        self.home = Home(
+            job.home, job.home, socket_file=Path(scratch.disk, f"controller-{term}.sock"), files=job.files
+        )
         module = "gridctl.control.in_folder"
         words = [module, str(job.home), str(self.home.socket), str(term), with_port(address, 0)]
-        super().__init__(lambda: Daemon(words, self.home.log, environ))
+        super().__init__(lambda: ports.processes.start_daemon(words, self.home.log, ports.environ), ports)

@@ -5,13 +5,19 @@ import ctypes
 import os
 import select
 import signal
+import subprocess
 import time
 from collections.abc import Collection, Iterator
 
 import psutil
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
 
 from gridagent.common.local.environment import TASK
+from gridagent.runner.relay import Witness
 from gridagent.runner.tree import Tree, descendants
+from gridagent.wire.runner import STATE_PIPE
+from gridctl.client.daemon import Daemon
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -32,7 +38,10 @@ class Signals:
         self.ending = 0  #: the first that has told the launcher to end
         self._arrived: list[int] = []
         self.pipe, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)  #: readable when there is news
-        for number in (*self._ending, signal.SIGUSR1, signal.SIGUSR2):
+        self._catch((*self._ending, signal.SIGUSR1, signal.SIGUSR2))
+
+    def _catch(self, numbers: Sequence[int]) -> None:
+        for number in numbers:
             if signal.getsignal(number) != signal.SIG_IGN or number != signal.SIGHUP:  # as under nohup
                 signal.signal(number, self._on_signal)
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)  # it may arrive in another thread
@@ -41,6 +50,10 @@ class Signals:
         """Make `pipe` readable. For any thread."""
         with contextlib.suppress(OSError):
             os.write(self._writer, b"\0")
+
+    def wait(self, pipes: Sequence[int], timeout_s: float) -> bool:
+        """Wait for a signal, for `wake`, or until one of `pipes` is readable. False: the time is up."""
+        return bool(select.select([self.pipe, *pipes], [], [], timeout_s)[0])
 
     def take(self) -> list[int]:
         """Return the signals that have arrived since the last call."""
@@ -53,7 +66,7 @@ class Signals:
         """Wait for another signal that tells the launcher to end."""
         until_s = time.monotonic() + wait_s
         while (left_s := until_s - time.monotonic()) > 0 and set(self.take()).isdisjoint(_ENDING):
-            select.select([self.pipe], [], [], left_s)
+            self.wait([], left_s)
 
     def _on_signal(self, number: int, _frame: object) -> None:
         if number in self._ending:
@@ -62,27 +75,50 @@ class Signals:
 
 
 def adopt_orphans() -> None:
-    """Become the parent of every descendant that loses its own, so that `end_descendants` finds it."""
+    """Become the parent of every descendant that loses its own, for `Processes.end_descendants`."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def left_by_ranks() -> list[int]:
-    """Return the descendants that a rank has started, such as an upload in the background."""
-    found = []
-    for pid in descendants():
-        with contextlib.suppress(psutil.Error, OSError):
-            if TASK in psutil.Process(pid).environ():
-                found.append(pid)
-    return found
+class Processes:
+    """The launcher's children on this machine."""
 
+    def start_daemon(self, words: Sequence[str], log: Path, environ: Mapping[str, str]) -> Daemon:
+        """Raises `OSError`."""
+        return Daemon(words, log, environ)
 
-def end_descendants(keep: Collection[int]) -> None:
-    """Kill all descendants but those below `keep`, once the ranks' last lines have been passed on."""
-    tree = Tree(-1, keep)
-    until_s = time.monotonic() + _RECORDERS_S
-    while tree.processes() and time.monotonic() < until_s:
-        time.sleep(0.02)
-    tree.kill(_KILL_S)
+    def start_runner(
+        self, command: Sequence[str], environ: Mapping[str, str], state_pipe: int
+    ) -> "subprocess.Popen[bytes]":
+        """The runner gets a copy of the descriptor `state_pipe`. Raises `OSError`."""
+        return subprocess.Popen(
+            command,
+            env={**environ, STATE_PIPE: str(state_pipe)},
+            pass_fds=[state_pipe],
+            start_new_session=True,  # or a terminal's Ctrl-C would reach it twice
+        )
+
+    def start_witness(self) -> Witness:
+        return Witness(own_session=True)
+
+    def descendants(self) -> list[int]:
+        return descendants()
+
+    def left_by_ranks(self) -> list[int]:
+        """Return the descendants that a rank has started, such as an upload in the background."""
+        found = []
+        for pid in descendants():
+            with contextlib.suppress(psutil.Error, OSError):
+                if TASK in psutil.Process(pid).environ():
+                    found.append(pid)
+        return found
+
+    def end_descendants(self, keep: Collection[int]) -> None:
+        """Kill all descendants but those below `keep`, once the ranks' last lines have been passed on."""
+        tree = Tree(-1, keep)
+        until_s = time.monotonic() + _RECORDERS_S
+        while tree.processes() and time.monotonic() < until_s:
+            time.sleep(0.02)
+        tree.kill(_KILL_S)
 
 
 @contextlib.contextmanager

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import msgspec
 
-from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 
 
@@ -119,5 +118,5 @@ def members_folder(job: JobFolder, start: int) -> Path:
 
 def last_start(job: JobFolder) -> tuple[int, Start | None]:
     """Return the number of the job's newest start, 0 before the first; and its record if that is written."""
-    number = shared_files.newest(job.starts)
-    return number, shared_files.read(start_file(job, number), Start) if number else None
+    number = job.files.newest(job.starts)
+    return number, job.files.read(start_file(job, number), Start) if number else None

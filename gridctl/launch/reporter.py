@@ -2,20 +2,19 @@
 
 import contextlib
 import dataclasses
-import time
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from gridagent.inject.framework_saves import saves
 from gridagent.wire.levels import RESTART
-from gridctl.common import job_progress, shared_files
+from gridctl.common import job_progress
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.job_progress import FAULT, JobProgress, Line
 from gridctl.launch import progress
 from gridctl.launch.jobs import has_checkpoint
-from gridctl.launch.notices import say
 from gridctl.launch.own_controller import OwnController
+from gridctl.launch.ports import Ports
 from gridctl.launch.records import JobRecord, start_file
 from gridctl.model.recovery.remarks import Remarks
 from gridctl.notify.digest import after_end, with_silences_cut_short
@@ -37,7 +36,10 @@ class LastSave(NamedTuple):
 class Reporter:
     """`controller` is None if the job has none of its own. Only its line is then kept."""
 
-    def __init__(self, job: JobFolder, start: int, line: Line, controller: OwnController | None) -> None:
+    def __init__(
+        self, job: JobFolder, start: int, line: Line, controller: OwnController | None, ports: Ports
+    ) -> None:
+        self._ports = ports
         self.news: list[str] = []
         self._job = job
         self._start = start
@@ -97,7 +99,7 @@ class Reporter:
         """Keep what a site's controller has told the runners at the job's end. Raises nothing."""
         self._progress = replace(self._progress, doubts=remarks.doubts, diverged=remarks.diverged)
         with contextlib.suppress(OSError):
-            shared_files.overwrite(self._job.progress_file, self._progress)
+            self._job.files.overwrite(self._job.progress_file, self._progress)
 
     def tend(self, *, has_failure: bool) -> None:
         """Report, if that is due. Raises nothing."""
@@ -105,12 +107,12 @@ class Reporter:
         may_rise = self._progress.level == RESTART and 0 < step < self._first_step + _FIRST_STEPS
         is_calm = self._progress.state in ("training", "finished") and not may_rise
         is_troubled = has_failure or self.has_open_fault or not is_calm
-        if time.monotonic() - self._looked_s >= (_TROUBLED_S if is_troubled else _CALM_S):
+        if self._ports.clock.monotonic_s() - self._looked_s >= (_TROUBLED_S if is_troubled else _CALM_S):
             self.report(is_last=False)
 
     def report(self, *, is_last: bool, was_stopped: bool = False) -> None:
         """Raises nothing: a full disk must not keep a fault from the log."""
-        self._looked_s = time.monotonic()
+        self._looked_s = self._ports.clock.monotonic_s()
         with contextlib.suppress(OSError):
             announcer = self._announcer or self._begin()
             if self._controller and (look := self._controller.look(self._job.name, self._created_unix_s)):
@@ -124,17 +126,19 @@ class Reporter:
                 remarks = [] if is_last else progress.remark_lines(self._progress, advanced)
                 self._progress, lines = announcer.take(advanced, look, is_last=is_last)
                 if lines := [*lines, *remarks]:
-                    say(*lines)
+                    self._ports.say(*lines)
                     self.news = [*self.news, *lines][-_NEWS_MAX:]
-                shared_files.overwrite(self._job.progress_file, self._progress)
+                self._job.files.overwrite(self._job.progress_file, self._progress)
 
     def _begin(self) -> progress.FaultAnnouncer:
-        record = shared_files.read(self._job.record_file, JobRecord)
+        record = self._job.files.read(self._job.record_file, JobRecord)
         self._created_unix_s = record.created_unix_s if record else 0.0
-        self._progress = progress.begun(job_progress.read(self._job), self._start, self._line, time.time())
+        self._progress = progress.begun(
+            job_progress.read(self._job), self._start, self._line, self._ports.clock.unix_s()
+        )
         self._first_step = self._progress.step or 0
-        age_s = shared_files.now_unix_s(self._job.terms) - start_file(self._job, self._start).stat().st_mtime
-        self._announcer = progress.FaultAnnouncer(time.time() - age_s)
+        age_s = self._job.files.age_s(start_file(self._job, self._start), self._job.terms)
+        self._announcer = progress.FaultAnnouncer(self._ports.clock.unix_s() - age_s)
         with contextlib.suppress(OSError):
-            shared_files.overwrite(self._job.progress_file, self._progress)
+            self._job.files.overwrite(self._job.progress_file, self._progress)
         return self._announcer

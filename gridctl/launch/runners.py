@@ -3,8 +3,6 @@
 import contextlib
 import os
 import socket
-import subprocess
-import time
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -24,14 +22,13 @@ from gridagent.wire.runner import (
     PAUSES,
     REPLACES,
     SAVES,
-    STATE_PIPE,
     SUSPENDED,
     TELLS_FAULTS,
     End,
     FolderNews,
 )
-from gridctl.launch.notices import say
 from gridctl.launch.own_ranks import OwnRanks
+from gridctl.launch.ports import Ports
 from gridctl.launch.records import Start
 
 #: How often the runner of one GPU is started again after it was killed.
@@ -84,7 +81,10 @@ def rank_variables(
 class _Runner:
     """One `gridagent exec`. Raises `OSError`."""
 
-    def __init__(self, command: Sequence[str], environ: Mapping[str, str], *, is_spare: bool) -> None:
+    def __init__(
+        self, command: Sequence[str], environ: Mapping[str, str], ports: Ports, *, is_spare: bool
+    ) -> None:
+        self._ports = ports
         self.is_spare = is_spare
         self.state = ""  #: "": it has not reported yet
         self.failure: tuple[float, int] | None = None
@@ -101,12 +101,7 @@ class _Runner:
         self.pipe, writer = (end.detach() for end in socket.socketpair())
         os.set_blocking(self.pipe, False)
         try:
-            self.process = subprocess.Popen(
-                command,
-                env={**environ, STATE_PIPE: str(writer)},
-                pass_fds=[writer],
-                start_new_session=True,  # or a terminal's Ctrl-C would reach it twice
-            )
+            self.process = ports.processes.start_runner(command, environ, writer)
         except OSError:
             os.close(self.pipe)
             raise
@@ -144,7 +139,7 @@ class _Runner:
         # A restart stops a spare too, and may be cut short before it has given it a rank.
         if (self.state, state) != ("idle", "stopped"):
             self.state = state
-        self.failure = (time.time(), int(status)) if state == "failed" else None
+        self.failure = (self._ports.clock.unix_s(), int(status)) if state == "failed" else None
 
 
 class Runners:
@@ -164,7 +159,9 @@ class Runners:
         position: int,
         first_rank: int,
         own: OwnRanks,
+        ports: Ports,
     ) -> None:
+        self._ports = ports
         self._first_rank = first_rank
         self._own = own
         self._program = program
@@ -299,7 +296,9 @@ class Runners:
         if self._replacements[local_rank] >= _REPLACEMENTS_MAX:
             return False
         self._replacements[local_rank] += 1
-        say(f"signal {number} has killed the runner of local rank {local_rank}; another takes its place")
+        self._ports.say(
+            f"signal {number} has killed the runner of local rank {local_rank}; another takes its place"
+        )
         try:
             self._start(local_rank, is_spare=True, replaces_pid=killed.process.pid)
         except OSError:
@@ -314,7 +313,7 @@ class Runners:
         role = ["--as-spare"] if is_spare else []
         words = [word.replace("${local_rank}", str(local_rank)) for word in self._command]
         runner = self._running[local_rank] = _Runner(
-            [*self._program, *role, "--", *words], environ, is_spare=is_spare
+            [*self._program, *role, "--", *words], environ, self._ports, is_spare=is_spare
         )
         if self._own.cpus:
             os.sched_setaffinity(runner.process.pid, self._own.cpus[local_rank])

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
+from gridctl.common.shared_files import Folder
 from gridctl.errors import UsageError
 from gridctl.home import Home
 from gridctl.model.recovery.protection import Protect
@@ -20,13 +21,13 @@ def toml(values: Mapping[str, object]) -> str:
     return "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())
 
 
-def check(top: Path) -> list[Protect]:
+def check(top: Path, files: Folder = shared_files) -> list[Protect]:
     """Return the policy's `[[protect]]` tables.
 
     Raises `ConfigError` for a mistake in the folder's files, with which the controller could not start.
     """
     tables: list[Protect] = []
-    policy_text = (top / "policy.toml").read_bytes() if "policy.toml" in shared_files.names(top) else b""
+    policy_text = (top / "policy.toml").read_bytes() if "policy.toml" in files.names(top) else b""
     if re.search(rb"(?m)^\s*[^#\s]", policy_text):  # loading takes a while, and most have only comments
         from gridctl.config.files import load_policy
 

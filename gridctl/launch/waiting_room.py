@@ -6,11 +6,10 @@ TOKEN.probe is for the test of the folder.
 
 import contextlib
 import re
-import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from gridctl.common import shared_files
+from gridctl.launch.ports import Ports
 from gridctl.launch.records import Applicant, Seat
 
 #: An applicant whose heartbeat stands still for longer has gone. It was killed, or it would have withdrawn.
@@ -20,7 +19,9 @@ _GONE_S = 10.0
 class WaitingRoom:
     """One group's. With `is_new`, no earlier launch can have used it, so every file is a live launcher's."""
 
-    def __init__(self, top: Path, group: str, *, is_new: bool = False) -> None:
+    def __init__(self, top: Path, group: str, ports: Ports, *, is_new: bool = False) -> None:
+        self._files = ports.files
+        self._clock = ports.clock
         self.path = top / "waiting" / group
         self._is_new = is_new
         self._seen: dict[str, tuple[Applicant, float]] = {}  #: with the time of its last change
@@ -28,14 +29,14 @@ class WaitingRoom:
     def apply(self, applicant: Applicant) -> None:
         """Write the applicant's heartbeat."""
         try:
-            shared_files.overwrite(self.path / applicant.token, applicant)
+            self._files.overwrite(self.path / applicant.token, applicant)
         except FileNotFoundError:
             with contextlib.suppress(FileExistsError):
                 self.path.mkdir(mode=0o700)
-            shared_files.overwrite(self.path / applicant.token, applicant)
+            self._files.overwrite(self.path / applicant.token, applicant)
 
     def read(self, token: str) -> Applicant | None:
-        return shared_files.read(self.path / token, Applicant)
+        return self._files.read(self.path / token, Applicant)
 
     def has(self, token: str) -> bool:
         """Return whether an applicant has yet to withdraw."""
@@ -45,7 +46,7 @@ class WaitingRoom:
         return self.path / f"{token}.probe"
 
     def seat_of(self, token: str) -> Seat | None:
-        return shared_files.read(self.path / f"{token}.seat", Seat)
+        return self._files.read(self.path / f"{token}.seat", Seat)
 
     def withdraw(self, token: str) -> None:
         """Remove an applicant's files. Never raises."""
@@ -55,9 +56,9 @@ class WaitingRoom:
 
     def applicants(self) -> list[Applicant]:
         """Return the unclaimed launchers that are known to be alive, by node rank. Call it repeatedly."""
-        names = set(shared_files.names(self.path))
+        names = set(self._files.names(self.path))
         tokens = {name for name in names if "." not in name and f"{name}.claim" not in names}
-        now_s = time.monotonic()
+        now_s = self._clock.monotonic_s()
         self._seen = {token: seen for token, seen in self._seen.items() if token in tokens}
         for token in tokens - self._seen.keys() if self._is_new else tokens:
             if found := self.read(token):
@@ -70,7 +71,7 @@ class WaitingRoom:
         """Claim all of them, or none if somebody else has claimed one."""
         claimed: list[Applicant] = []
         for applicant in applicants:
-            if not shared_files.claim(self.path / f"{applicant.token}.claim", None):
+            if not self._files.claim(self.path / f"{applicant.token}.claim", None):
                 self.release(claimed)
                 return False
             claimed.append(applicant)
@@ -81,7 +82,7 @@ class WaitingRoom:
             (self.path / f"{applicant.token}.claim").unlink(missing_ok=True)
 
     def answer(self, applicant: Applicant, seat: Seat) -> None:
-        shared_files.overwrite(self.path / f"{applicant.token}.seat", seat)
+        self._files.overwrite(self.path / f"{applicant.token}.seat", seat)
 
 
 def node_name(host: str, taken: Collection[str]) -> str:

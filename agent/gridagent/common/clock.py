@@ -3,10 +3,11 @@
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 
 class SystemClock:
-    """Only a program's entry point should name this class. All else is passed its clock."""
+    """Only an entry point or a default should name this class. All else is passed its clock."""
 
     def monotonic_s(self) -> float:
         return time.monotonic()
@@ -19,6 +20,9 @@ class SystemClock:
 
     def event(self) -> threading.Event:
         return threading.Event()
+
+    def lock(self) -> AbstractContextManager[object]:
+        return threading.Lock()
 
     def start_thread(self, work: Callable[[], object]) -> threading.Thread:
         thread = threading.Thread(target=work, daemon=True)

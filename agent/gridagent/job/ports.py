@@ -1,6 +1,7 @@
 """What job control needs of the world. The simulation passes in its own of each."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 
@@ -37,6 +38,9 @@ class Clock(Protocol):
 
     def event(self) -> Event:
         """Return a new event, whose timeouts run on this clock."""
+
+    def lock(self) -> AbstractContextManager[object]:
+        """Return a new lock, whose holder may wait on this clock."""
 
     def start_thread(self, work: Callable[[], object]) -> Thread:
         """Run `work` in a thread that does not keep the process alive."""

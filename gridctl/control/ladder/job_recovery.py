@@ -246,7 +246,7 @@ class JobRecovery:
         hang = faults.find(self._observer.of(self._job), self._fleet.policy.hangs, early=True)
         if hang is None or hang.evidence is None:
             return True
-        ruling = decide(JobView(fault=hang.evidence), time.monotonic()).ruling
+        ruling = decide(JobView(fault=hang.evidence), self._fleet.clock.monotonic_s()).ruling
         if ruling is None or ruling.acts:
             return False
         if not recovery.has_waited:
@@ -669,7 +669,7 @@ class JobRecovery:
         if recovery.needs_person:
             why = f"{recovery.fault.text.rstrip('.')}; {recovery.exit_why}"
         view = JobView(fault=self._evidence_now(fault), given_up_status=recovery.exit_status)
-        ruling = decide(view, time.monotonic()).ruling
+        ruling = decide(view, self._fleet.clock.monotonic_s()).ruling
         if ruling is None or not (ruling.acts or self._has_told_some):
             return False
         journal_ruling(self._state, self._job, ruling, f"end {recovery.began_unix_s}", recovery.incident)

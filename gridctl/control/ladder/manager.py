@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -168,7 +167,7 @@ class Ladder:
             is_cancelled=faults.is_cancelled(observed),
             may_yet_save=(job, "cancel") in self._tasks or _may_yet_save(observed, launch),
         )
-        end = decide(JobView(watched=watched), time.monotonic())
+        end = decide(JobView(watched=watched), self._fleet.clock.monotonic_s())
         if end.is_end and watched.has_finished:
             resuming.note_finished(self._fleet.state, job, observed)
             self._spawn(job, "end", lambda: self._end_finished(job, observed, end))

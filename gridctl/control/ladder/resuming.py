@@ -1,6 +1,5 @@
 """Follow a job from the end of a recovery's run until it makes progress. Only then is it recovered."""
 
-
 from gridagent.job.evidence import rule
 from gridagent.wire.levels import RESTART
 from gridagent.wire.rulings import Action

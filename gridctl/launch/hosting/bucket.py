@@ -2,9 +2,7 @@
 
 import contextlib
 import math
-import secrets
 import shutil
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,7 +10,6 @@ from msgspec.structs import replace
 
 from gridagent.job.timeouts import NO_HOST_S
 from gridagent.wire.heartbeats import Member
-from gridctl.common import shared_files
 from gridctl.common.folder_log import Contended, Entry, FolderLog, HostRecord
 from gridctl.common.job_folder import JOBS, STALE_S, Ending, JobFolder, Term, jobs_in
 from gridctl.common.sealing import HOW_TO_MAKE, SECRET
@@ -25,7 +22,8 @@ from gridctl.launch.hosting.guest import Guest
 from gridctl.launch.hosting.host import Host
 from gridctl.launch.hosting.messages import OTHER_JOB
 from gridctl.launch.hosting.mirror import SILENT_S, Mirror
-from gridctl.launch.notices import HostUnreachable, LaunchFailed, say
+from gridctl.launch.notices import HostUnreachable, LaunchFailed
+from gridctl.launch.ports import SYSTEM_PORTS, Ports
 from gridctl.launch.records import Seat
 from gridctl.launch.request import Place
 
@@ -46,7 +44,10 @@ class InBucket:
         job: see `JoinRequest`.
     """
 
-    def __init__(self, log: FolderLog, top: Path, place: Place, job: str, address: str) -> None:
+    def __init__(
+        self, log: FolderLog, top: Path, place: Place, job: str, address: str, ports: Ports = SYSTEM_PORTS
+    ) -> None:
+        self._ports = ports
         self.guest: Guest | None = None
         self.seat: Seat | None = None
         self._log = log
@@ -55,7 +56,7 @@ class InBucket:
         self._job = job
         self._address = address
         self._hosting: tuple[Host, Mirror] | None = None
-        self._silence = Silence(TIMEOUT_S)
+        self._silence = Silence(ports.clock, TIMEOUT_S)
 
     @property
     def may_lead(self) -> bool:
@@ -66,16 +67,18 @@ class InBucket:
         self._log.check()
         if not self._log.has_secret:
             self._check_is_unsealed()
-        began_s = time.monotonic()
+        began_s = self._ports.clock.monotonic_s()
         has_said = False
         while not (is_cancelled() or (why := self._find_host(_NEWCOMER_S)) == ""):
-            waited_s = time.monotonic() - began_s
+            waited_s = self._ports.clock.monotonic_s() - began_s
             if waited_s > self._place.join_s + _NEWCOMER_S:
                 raise LaunchFailed(f"gave up after {waited_s:.0f} s: {why}. Let the nodes reach each other")
             if waited_s > TIMEOUT_S and not has_said:
                 has_said = True
-                say(f"{why}. Unless it shows itself within {_NEWCOMER_S:.0f} s, this node takes its place")
-            time.sleep(_LOOK_S)
+                self._ports.say(
+                    f"{why}. Unless it shows itself within {_NEWCOMER_S:.0f} s, this node takes its place"
+                )
+            self._ports.clock.sleep(_LOOK_S)
 
     def close(self) -> None:
         hosting = self._hosting
@@ -115,12 +118,14 @@ class InBucket:
             raise UsageError(NEEDS_SECRET)
         if entry.sealed:
             raise UsageError(f"the keys in {self._log.url} are encrypted: set {SECRET} as at the job's start")
-        say(f"WHOEVER CAN READ {self._log.url} can join this job and decrypt it. {SECRET} protects a new one")
+        self._ports.say(
+            f"WHOEVER CAN READ {self._log.url} can join this job and decrypt it. {SECRET} protects a new one"
+        )
 
     def _contact(self) -> FolderContact | Guest:
         assert self.seat is not None
         if self._hosting:
-            return FolderContact(JobFolder(self._top / JOBS / self.seat.job), self.seat)
+            return FolderContact(JobFolder(self._top / JOBS / self.seat.job, self._ports.files), self.seat)
         if self.guest is None:
             raise HostUnreachable("another node has taken over the job's folder")
         return self.guest
@@ -131,14 +136,18 @@ class InBucket:
         silent_s = self._silence.observe(number)
         if entry and not entry.host.has_left:
             why = self._ask_to_join(entry.host)
-            is_old = self.seat is None and time.time() - entry.t_unix_s > STALE_S and silent_s > SILENT_S
+            is_old = (
+                self.seat is None
+                and self._ports.clock.unix_s() - entry.t_unix_s > STALE_S
+                and silent_s > SILENT_S
+            )
             if not why or not (silent_s >= patience_s or is_old):
                 return why
         return "" if self._take_over(number, entry) else "another node is taking over the job's folder"
 
     def _ask_to_join(self, host: HostRecord) -> str:
         try:
-            guest = Guest(host.address, host.port, self._job, host.secret, self.seat)
+            guest = Guest(host.address, host.port, self._job, host.secret, self.seat, self._ports)
         except OSError as error:
             return (
                 f"{host.address}, which keeps the job's folder, does not answer ({error.strerror or error})"
@@ -157,15 +166,15 @@ class InBucket:
         shutil.rmtree(self._top / JOBS, ignore_errors=True)
         self._log.download(self._top, number, entry)
         jobs.prepare_folder(self._top)
-        for job in jobs_in(self._top):
+        for job in jobs_in(self._top, self._ports.files):
             jobs.make_folders(job)
             term_number, term = job.newest_term()
             if term:  # its leader was the last host, which has had its time to show itself
-                shared_files.overwrite(job.term_file(term_number), replace(term, has_resigned=True))
-        secret = secrets.token_hex(16)
-        host = Host(self._top, self._place.group, self._job, 0, secret, self._place.total - 1)
+                job.files.overwrite(job.term_file(term_number), replace(term, has_resigned=True))
+        secret = self._ports.token_hex(16)
+        host = Host(self._top, self._place.group, self._job, 0, secret, self._place.total - 1, self._ports)
         record = HostRecord(address=self._address, port=host.port, secret=secret)
-        mirror = Mirror(self._log, self._top, record, lambda: host.misses_guest)
+        mirror = Mirror(self._log, self._top, record, lambda: host.misses_guest, self._ports)
         with contextlib.ExitStack() as unless_won:
             unless_won.callback(host.close)
             try:

@@ -2,15 +2,14 @@
 
 import hmac
 import math
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from gridagent.wire.heartbeats import Member
-from gridctl.common import shared_files
 from gridctl.common.job_folder import PARTS, Ending, JobFolder, Term
+from gridctl.common.shared_files import Folder
 from gridctl.launch.address import LOOPBACK
 from gridctl.launch.election import Silence
 from gridctl.launch.hosting.channel import TIMEOUT_S, Channel
@@ -24,6 +23,7 @@ from gridctl.launch.hosting.messages import (
     proof_of,
 )
 from gridctl.launch.notices import HostHasProblem, HostUnreachable, LaunchFailed
+from gridctl.launch.ports import SYSTEM_PORTS, Ports
 from gridctl.launch.records import Applicant, Seat, Start, start_file
 
 _APPLY_S = 0.1
@@ -40,11 +40,20 @@ class Guest:
     may_lead = False
     confirmed_s = math.inf
 
-    def __init__(self, host: str, port: int, job: str, secret: str, seat: Seat | None = None) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        job: str,
+        secret: str,
+        seat: Seat | None = None,
+        ports: Ports = SYSTEM_PORTS,
+    ) -> None:
+        self._ports = ports
         self.name = host
         self._channel: Channel | None = None
         self._state = JobState()
-        channel = Channel.to(host, port)
+        channel = self._ports.peers.connect(host, port)
         try:
             self._certificate = channel.certificate
             own_address, self.address = channel.addresses
@@ -61,19 +70,19 @@ class Guest:
 
     def wait_for_seat(self, own: Applicant, is_cancelled: Callable[[], bool]) -> Admission | None:
         """Return this node's admission; None if it was cancelled first. Raises `LaunchFailed`."""
-        silence = Silence(TIMEOUT_S)
+        silence = Silence(self._ports.clock, TIMEOUT_S)
         while not is_cancelled():
             own = replace(own, beat=own.beat + 1)
             try:
                 if admission := self._ask(Report(key=self.reply.key, applicant=own)).admission:
                     return admission
-                silence = Silence(TIMEOUT_S)
+                silence = Silence(self._ports.clock, TIMEOUT_S)
             except HostUnreachable as error:
                 if silence.observe(None) > _SILENT_S:
                     raise LaunchFailed(
                         f"{error}: see the log there, and let the nodes reach each other on all TCP ports"
                     ) from error
-            time.sleep(_APPLY_S)
+            self._ports.clock.sleep(_APPLY_S)
         return None
 
     def write_heartbeat(self, member: Member) -> None:
@@ -92,7 +101,7 @@ class Guest:
     def _ask(self, report: Report) -> JobState:
         try:
             if self._channel is None:
-                self._channel = Channel.to(self.address, self.reply.port)
+                self._channel = self._ports.peers.connect(self.address, self.reply.port)
                 if self._channel.certificate != self._certificate:
                     raise ConnectionError("another program has its port")
             self._channel.send(report)
@@ -107,15 +116,15 @@ class Guest:
             ) from error
 
 
-def own_part(top: Path, seat: Seat, start: Start, job_id: str) -> JobFolder:
+def own_part(files: Folder, top: Path, seat: Seat, start: Start, job_id: str) -> JobFolder:
     """Create this node's folder for its checkpoints and notes, which a later start finds again.
 
     Raises `OSError`.
     """
-    job = JobFolder(top / PARTS / f"{Path(seat.job).name}-{Path(job_id).name}")
+    job = JobFolder(top / PARTS / f"{Path(seat.job).name}-{Path(job_id).name}", files)
     for folder in (job.path.parent, job.path, job.starts, job.checkpoints, job.saves, job.output):
         folder.mkdir(mode=0o700, exist_ok=True)
     for number in {1, seat.start}:  # the time of the first tells the job's files from older ones
         job.start(number).mkdir(mode=0o700, exist_ok=True)
-        shared_files.claim(start_file(job, number), start)
+        files.claim(start_file(job, number), start)
     return job

@@ -3,21 +3,16 @@
 import contextlib
 import hmac
 import math
-import secrets
-import threading
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from gridagent.wire.heartbeats import Member
-from gridctl.common import shared_files
 from gridctl.common.job_folder import JOBS, JobFolder
 from gridctl.common.sealing import SECRET
 from gridctl.errors import GridctlError
-from gridctl.launch import address
-from gridctl.launch.hosting.channel import Channel, Identity, Listener
+from gridctl.launch.hosting.channel import Channel, Listener
 from gridctl.launch.hosting.messages import (
     FULL,
     NOT_PRIVATE,
@@ -33,6 +28,7 @@ from gridctl.launch.hosting.messages import (
 )
 from gridctl.launch.jobs import node_trust
 from gridctl.launch.notices import folder_problem
+from gridctl.launch.ports import SYSTEM_PORTS, Ports
 from gridctl.launch.records import Applicant, JobRecord, Seat, Start, members_folder, start_file
 from gridctl.launch.waiting_room import WaitingRoom
 
@@ -59,29 +55,42 @@ class Host:
         guests_max: how many are admitted without a secret.
     """
 
-    def __init__(self, top: Path, group: str, job: str, port: int, secret: str, guests_max: int) -> None:
+    def __init__(
+        self,
+        top: Path,
+        group: str,
+        job: str,
+        port: int,
+        secret: str,
+        guests_max: int,
+        ports: Ports = SYSTEM_PORTS,
+    ) -> None:
+        self._ports = ports
+        self._clock = ports.clock
         self._top = top
-        self._room = WaitingRoom(top, group)
+        self._room = WaitingRoom(top, group, ports)
         self._group = group
         self._job = job
         self._secret = secret
         self._guests_max = guests_max
         self._guests: dict[str, _Guest] = {}  #: by key
-        self._lock = threading.Lock()
+        self._lock = ports.clock.lock()
         self._is_too_late = False  #: the job has started, and admits no further guest
-        self._mark = f"{secrets.token_hex(8)}.host"
+        self._mark = f"{self._ports.token_hex(8)}.host"
         with contextlib.ExitStack() as opened:
-            bound = opened.enter_context(address.bound_everywhere(port, may_share=True))
-            self._identity = Identity()
+            bound = opened.enter_context(ports.peers.bind(port, may_share=True))
+            self._identity = ports.peers.new_identity()
             self._proofs = {
                 role: proof_of(secret, role, self._identity.certificate) for role in ("guest", "host")
             }
             self._room.path.mkdir(mode=0o700, exist_ok=True)
-            shared_files.overwrite(self._room.path / self._mark, None)
+            ports.files.overwrite(self._room.path / self._mark, None)
             opened.callback(self._remove_mark)
-            self._service = Listener(address.bound_everywhere(0), self._identity, self._serve_guest)
+            self._service = ports.peers.listen(ports.peers.bind(0), self._identity, self._serve_guest)
             opened.callback(self._service.close)
-            self._join_listener: Listener | None = Listener(bound, self._identity, self._answer_join)
+            self._join_listener: Listener | None = ports.peers.listen(
+                bound, self._identity, self._answer_join
+            )
             self.port = self._join_listener.port
             opened.pop_all()
 
@@ -92,7 +101,7 @@ class Host:
 
     def misses_guest_heard_after(self, earliest_s: float) -> bool:
         """Like `misses_guest`, without the nodes that have been silent since before `earliest_s`."""
-        since_s = time.monotonic() - _FAREWELL_S
+        since_s = self._clock.monotonic_s() - _FAREWELL_S
         staying = [guest for guest in list(self._guests.values()) if guest.admission and not guest.knows_end]
         guests = [guest for guest in staying if guest.heard_s > earliest_s]
         heard = sum(guest.heard_s > since_s for guest in guests)
@@ -110,9 +119,9 @@ class Host:
     def close(self) -> None:
         """Stop serving, once the guests know how the job has ended."""
         self._stop_accepting_joins()
-        until_s = time.monotonic() + _FAREWELL_S
-        while time.monotonic() < until_s and any(map(_awaits_end, list(self._guests.values()))):
-            time.sleep(0.02)
+        until_s = self._clock.monotonic_s() + _FAREWELL_S
+        while self._clock.monotonic_s() < until_s and any(map(self._awaits_end, list(self._guests.values()))):
+            self._clock.sleep(0.02)
         self._service.close()
         with self._lock:
             guests = list(self._guests.values())
@@ -132,7 +141,7 @@ class Host:
 
     def _answer_join(self, channel: Channel) -> None:
         request = channel.receive(JoinRequest)
-        if not (self._secret or address.is_private(channel.addresses[1])):
+        if not (self._secret or self._ports.peers.is_private(channel.addresses[1])):
             channel.send(JoinReply(refusal=NOT_PRIVATE))
         elif request.job != self._job:
             channel.send(JoinReply(refusal=OTHER_JOB))
@@ -148,15 +157,17 @@ class Host:
 
     def _new_key(self, seat: Seat | None) -> str:
         """Return the key of a new guest; "" if all that are expected are there."""
-        now_s = time.monotonic()
+        now_s = self._clock.monotonic_s()
         with self._lock:
             for key, guest in list(self._guests.items()):
                 if guest.admission is None and now_s - guest.heard_s > _GONE_S:
                     self._room.withdraw(self._guests.pop(key).token)
             if not self._secret and len(self._guests) >= self._guests_max:
                 return ""
-            key = secrets.token_hex(16)
-            self._guests[key] = _Guest(secrets.token_hex(8), now_s, Admission(seat=seat) if seat else None)
+            key = self._ports.token_hex(16)
+            self._guests[key] = _Guest(
+                self._ports.token_hex(8), now_s, Admission(seat=seat) if seat else None
+            )
         return key
 
     def _serve_guest(self, channel: Channel) -> None:
@@ -165,7 +176,7 @@ class Host:
             report = channel.receive(Report)
             if (guest := self._guests.get(report.key)) is None:
                 return
-            guest.heard_s = time.monotonic()
+            guest.heard_s = self._clock.monotonic_s()
             if report.applicant:
                 state = JobState(admission=self._admit(guest, report.applicant))
                 is_last = bool(state.admission and not state.admission.start)
@@ -194,9 +205,9 @@ class Host:
     def _admission(self, seat: Seat, own_address: str) -> Admission:
         from gridctl.trust import TrustError
 
-        job = JobFolder(self._top / JOBS / seat.job)
-        start = shared_files.read(start_file(job, seat.start), Start)
-        record = shared_files.read(job.record_file, JobRecord)
+        job = JobFolder(self._top / JOBS / seat.job, self._ports.files)
+        start = job.files.read(start_file(job, seat.start), Start)
+        record = job.files.read(job.record_file, JobRecord)
         if start is None or record is None:
             raise FileNotFoundError(job.path)
         try:
@@ -207,16 +218,15 @@ class Host:
 
     def _exchange(self, seat: Seat, member: Member) -> JobState:
         """A guest can write no heartbeat but its own."""
-        job = JobFolder(self._top / JOBS / seat.job)
+        job = JobFolder(self._top / JOBS / seat.job, self._ports.files)
         own = replace(member, name=seat.node, position=seat.position)
         try:
-            shared_files.overwrite(members_folder(job, seat.start) / seat.node, own)
+            job.files.overwrite(members_folder(job, seat.start) / seat.node, own)
             number, term = job.newest_term()
             ending = job.ending(seat.start) if member.is_done else None
         except OSError as error:  # without an answer, the guest would take this node for lost
             return JobState(problem=folder_problem(self._top, error))
         return JobState(term_number=number, term=term, ending=ending)
 
-
-def _awaits_end(guest: _Guest) -> bool:
-    return not guest.knows_end and time.monotonic() - guest.heard_s < _FAREWELL_S
+    def _awaits_end(self, guest: _Guest) -> bool:
+        return not guest.knows_end and self._clock.monotonic_s() - guest.heard_s < _FAREWELL_S

@@ -3,17 +3,15 @@
 import contextlib
 import os
 import socket
-import threading
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gridctl.common import shared_files
 from gridctl.common.job_folder import PARTS
 from gridctl.common.sealing import SECRET
 from gridctl.launch import address
 from gridctl.launch.hosting.messages import FULL, NOT_PRIVATE, OTHER_JOB, STARTED, WRONG_SECRET
+from gridctl.launch.ports import Ports
 from gridctl.launch.request import Master, Place
 
 if TYPE_CHECKING:  # most launches need no TLS here
@@ -50,7 +48,8 @@ class Found:
 class Meeting:
     """Works in a thread of its own, from its creation until `stop`."""
 
-    def __init__(self, top: Path, place: Place, master: Master, secret: str) -> None:
+    def __init__(self, top: Path, place: Place, master: Master, secret: str, ports: Ports) -> None:
+        self._ports = ports
         self.host: Host | None = None
         self.found: Found | None = None
         self.problem = ""  #: why the master has not been met
@@ -58,9 +57,9 @@ class Meeting:
         self._place = place
         self._master = master
         self._secret = secret
-        self._is_over = threading.Event()
-        self._lock = threading.Lock()
-        threading.Thread(target=self._run, daemon=True).start()
+        self._is_over = ports.clock.event()
+        self._lock = ports.clock.lock()
+        ports.clock.start_thread(self._run)
 
     @property
     def is_master(self) -> bool:
@@ -88,7 +87,13 @@ class Meeting:
             try:
                 guests_max = self._place.total - 1
                 self.host = Host(
-                    self._top, self._place.group, master.job, master.port, self._secret, guests_max
+                    self._top,
+                    self._place.group,
+                    master.job,
+                    master.port,
+                    self._secret,
+                    guests_max,
+                    self._ports,
                 )
                 self.problem = f"no further node has come to port {master.port}"
             except OSError as error:
@@ -97,10 +102,10 @@ class Meeting:
     def _run(self) -> None:
         pause_s = _FOLDER_FIRST_S
         was_guest = not self._master.is_node_0 and os.path.isdir(self._top / PARTS)
-        opens_at_s = time.monotonic() + (_FORMER_HOST_FIRST_S if was_guest else 0.0)
+        opens_at_s = self._ports.clock.monotonic_s() + (_FORMER_HOST_FIRST_S if was_guest else 0.0)
         while not (self._is_over.wait(pause_s) or self.host or self.found):
             pause_s = _RETRY_S
-            if time.monotonic() >= opens_at_s:
+            if self._ports.clock.monotonic_s() >= opens_at_s:
                 self.open_if_master()
             is_node_0 = self._master.is_node_0 and self._place.index == 0
             if not (self.host or is_node_0) and self._ask_to_join():
@@ -113,7 +118,7 @@ class Meeting:
         master = self._master
         where = f"the master at {address.with_port(master.host, master.port)}"
         try:
-            guest = Guest(master.host, master.port, master.job, self._secret)
+            guest = Guest(master.host, master.port, master.job, self._secret, ports=self._ports)
         except OSError as error:
             # Once the job has started, torch's store has the master's port.
             is_open = not isinstance(error, ConnectionRefusedError | socket.gaierror)
@@ -138,5 +143,7 @@ class Meeting:
 
     def _sees(self, group: str, mark: str) -> bool:
         with contextlib.suppress(OSError, ValueError):
-            return group == Path(group).name and mark in shared_files.names(self._top / "waiting" / group)
+            return group == Path(group).name and mark in self._ports.files.names(
+                self._top / "waiting" / group
+            )
         return False

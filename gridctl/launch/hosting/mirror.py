@@ -3,16 +3,15 @@
 import contextlib
 import hashlib
 import re
-import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from gridagent.job.ports import Thread
 from gridctl.common.folder_log import Entry, FolderLog, HostRecord, Piece
 from gridctl.common.job_folder import JOBS, jobs_in
-from gridctl.launch.notices import say
+from gridctl.launch.ports import SYSTEM_PORTS, Ports
 
 #: What a successor needs of each job. Telemetry stays on its nodes.
 _KEPT = (
@@ -78,7 +77,16 @@ class Mirror:
         misses_guest: returns whether some node is unheard, and so may be taking over.
     """
 
-    def __init__(self, log: FolderLog, top: Path, host: HostRecord, misses_guest: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        log: FolderLog,
+        top: Path,
+        host: HostRecord,
+        misses_guest: Callable[[], bool],
+        ports: Ports = SYSTEM_PORTS,
+    ) -> None:
+        self._ports = ports
+        self._clock = ports.clock
         self.is_deposed = False
         self._log = log
         self._top = top
@@ -89,13 +97,13 @@ class Mirror:
         self._unsure: Entry | None = None  #: the bucket may have it, though the put has failed
         self._stored_s = self._stored_unix_s = 0.0
         self._problem = ""
-        self._is_closing = threading.Event()
-        self._threads = [threading.Thread(target=work, daemon=True) for work in (self._run, self._guard)]
+        self._is_closing = ports.clock.event()
+        self._threads: list[Thread] = []
 
     @property
     def stored_s(self) -> float:
         """When the bucket last took an entry of this host's."""
-        return time.monotonic() - self._silent_s()
+        return self._clock.monotonic_s() - self._silent_s()
 
     def claim(self, number: int) -> bool:
         """Become the host with the entry after `number`, unless another node has. Raises `OSError`."""
@@ -103,8 +111,7 @@ class Mirror:
         self._note_stored()
         self._store(is_due=True)
         if not self.is_deposed:
-            for thread in self._threads:
-                thread.start()
+            self._threads = [self._clock.start_thread(work) for work in (self._run, self._guard)]
         return not self.is_deposed
 
     def close(self) -> None:
@@ -112,7 +119,7 @@ class Mirror:
         self._is_closing.set()
         self._threads[0].join(_LAST_TRY_S)
         if self._threads[0].is_alive() or self._problem:
-            say(f"the end of the job's history is not stored in {self._log.url}")
+            self._ports.say(f"the end of the job's history is not stored in {self._log.url}")
 
     def _run(self) -> None:
         is_last = False
@@ -122,7 +129,7 @@ class Mirror:
             try:
                 if self._unsure:
                     self._put(self._unsure)
-                self._store(is_due=is_last or time.monotonic() - self._stored_s >= BEAT_S)
+                self._store(is_due=is_last or self._clock.monotonic_s() - self._stored_s >= BEAT_S)
                 self._note_problem("")
             except OSError as error:
                 self._note_problem(str(error))
@@ -136,7 +143,9 @@ class Mirror:
             return
         base = self._number + 1 if is_whole else self._base
         before = self._base
-        self._put(Entry(host=self._host, t_unix_s=time.time(), base=base, pieces=pieces, removed=removed))
+        self._put(
+            Entry(host=self._host, t_unix_s=self._clock.unix_s(), base=base, pieces=pieces, removed=removed)
+        )
         if is_whole and before and not self.is_deposed:
             self._log.prune(before)  # somebody may still be reading from there on
 
@@ -154,19 +163,19 @@ class Mirror:
         self._note_stored()
 
     def _note_stored(self) -> None:
-        self._stored_s = time.monotonic()
-        self._stored_unix_s = time.time()
+        self._stored_s = self._clock.monotonic_s()
+        self._stored_unix_s = self._clock.unix_s()
 
     def _silent_s(self) -> float:
         """The steady clock stands still while a virtual machine is paused."""
-        return max(time.monotonic() - self._stored_s, time.time() - self._stored_unix_s)
+        return max(self._clock.monotonic_s() - self._stored_s, self._clock.unix_s() - self._stored_unix_s)
 
     def _guard(self) -> None:
         """Hold the controller back while another node may have taken over unnoticed."""
         while not self._is_closing.wait(_LOOK_S):
             is_held = self.is_deposed or (self._silent_s() > SILENT_S - 2 * _LOOK_S and self._misses_guest())
             with contextlib.suppress(OSError):
-                for job in jobs_in(self._top):
+                for job in jobs_in(self._top, self._ports.files):
                     if is_held:
                         job.hold_file.touch()
                     else:
@@ -174,7 +183,9 @@ class Mirror:
 
     def _note_problem(self, problem: str) -> None:
         if problem and not self._problem:
-            say(f"the job trains on, but its history and checkpoints are not stored now: {problem}")
+            self._ports.say(
+                f"the job trains on, but its history and checkpoints are not stored now: {problem}"
+            )
         elif self._problem and not problem:
-            say(f"{self._log.url} answers again")
+            self._ports.say(f"{self._log.url} answers again")
         self._problem = problem

@@ -7,24 +7,24 @@ happens. Each line of results ends with a digest of that log, which is the same 
 """
 
 import argparse
+import gc
 import os
 import shutil
 import sys
 import tempfile
 from pathlib import Path
 
-from support.simulation.clock import CLOCK
-
 if os.environ.get("PYTHONHASHSEED") != "0":  # or sets of names would have another order in each run
     os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
 
 
 def main() -> int:
-    CLOCK.install()
-    from support.simulation import keeping, shortcuts, stories
+    from support.simulation import keeping, stories
     from support.simulation.play import play_and_exit
 
-    shortcuts.install()
+    os.environ.clear()  # no variable of the caller's may change a story
+    gc.freeze()
+    gc.set_threshold(50_000)
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("stories", nargs="+", metavar="STORY", help=f"known: {', '.join(stories.KNOWN)}")
     parser.add_argument("-n", type=int, default=1, metavar="PROCESSES")

@@ -3,7 +3,6 @@
 import itertools
 import math
 import re
-import time
 from collections.abc import Iterator
 
 from gridagent.common import journal
@@ -16,7 +15,7 @@ from gridctl.home import Home
 from gridctl.model import topics
 from gridctl.model.display.digest import RECOVERED, RUNNING
 from gridctl.model.recovery.ladder import JOB_HUNG
-from support.simulation.clock import BEGIN_S, EPOCH_UNIX_S
+from support.simulation.clock import BEGIN_S, CLOCK, EPOCH_UNIX_S
 from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
 from support.simulation.keeping import FOLDER, NODE
@@ -91,7 +90,7 @@ def is_harmed(job: Job, episodes: list[Episode]) -> bool:
     training = job.world.training
     steps_s = [t_s for t_s, _, _ in training.stepped]
     longest_s = max(_BLOCKED_S, 1.5 * training.script.step_s)
-    pauses = [(a, b) for a, b in itertools.pairwise([0.0, *steps_s, time.monotonic()]) if b - a > longest_s]
+    pauses = [(a, b) for a, b in itertools.pairwise([0.0, *steps_s, CLOCK.now_s]) if b - a > longest_s]
     cuts = [(one.began_s, one.ended_s) for one in episodes if one.name == "cut_control"]
     outages = [(one.began_s, one.ended_s + _READ_S) for one in episodes if one.name in _HIDING_FOLDER]
     unheard = _overlaps(cuts, outages) if job.keeper == FOLDER else cuts
@@ -285,7 +284,7 @@ def saved_work_is_kept(job: Job, _episodes: list[Episode]) -> Iterator[str]:
 def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     training = job.world.training
     reader = HistoryReader(Home(job.folder.home, job.folder.home))
-    digest = digests.gather(reader.fleet, 0.0, time.time(), time.time())
+    digest = digests.gather(reader.fleet, 0.0, CLOCK.unix_s(), CLOCK.unix_s())
     stepped = [(t_s + EPOCH_UNIX_S, attempt) for t_s, attempt, _ in training.stepped]
     recovered = [fault for fault in digest.faults if fault.outcome == RECOVERED]
     trained = {attempt for _, attempt in stepped if attempt}
@@ -298,9 +297,7 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
         yield "the digest says that a script which always fails was recovered"
     if len(digest.faults) + len(digest.swaps) < len(trained) and training.has_finished:
         yield f"the digest has {len(digest.faults)} faults, but the job trained again {len(trained)} times"
-    is_journaled = not any(
-        one.name in _DISABLING and one.ended_s > time.monotonic() - 300 for one in episodes
-    )
+    is_journaled = not any(one.name in _DISABLING and one.ended_s > CLOCK.now_s - 300 for one in episodes)
     if training.has_finished and is_journaled and any(fault.outcome == RUNNING for fault in digest.faults):
         yield "the job has finished, but the digest says that a recovery is running"
     for record in journal.read(job.folder.home / "journal"):
@@ -339,7 +336,7 @@ def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
         for (t_s, _, step), before in zip(training.stepped, furthest, strict=False)
         if step > before
     ]
-    for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults:
+    for fault in digests.gather(reader.fleet, 0.0, CLOCK.unix_s(), CLOCK.unix_s()).faults:
         began_s = fault.t_unix_s - EPOCH_UNIX_S
         ended_s = began_s + (fault.lost_s or 0.0)
         next_step = next((step for t_s, _, step in training.stepped if t_s >= ended_s), math.inf)
@@ -416,10 +413,10 @@ def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[s
 def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """A run that is left unfinished holds its job and its nodes, and keeps its incident open."""
     last_fault_s = max((one.ended_s for one in episodes), default=0.0)
-    if job.world.training.has_finished and time.monotonic() > last_fault_s + SETTLE_S:
+    if job.world.training.has_finished and CLOCK.now_s > last_fault_s + SETTLE_S:
         state = HistoryReader(Home(job.folder.home, job.folder.home)).fleet.state
         for name in state.unfinished_runs():
-            if state.run(name).started_unix_s < time.time() - SETTLE_S:
+            if state.run(name).started_unix_s < CLOCK.unix_s() - SETTLE_S:
                 yield f"the job has finished, but run {name} has never ended"
 
 

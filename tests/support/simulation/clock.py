@@ -2,19 +2,16 @@
 
 Only one thread runs at a time. It runs until it waits, and then the thread that is due next takes over, in an
 order that depends on the seed alone. These threads are greenlets, since real ones would spend most of the
-time handing over. Import this module before the product, which binds `time.time` early.
+time handing over.
 """
 
 import asyncio
 import heapq
 import itertools
-import os
 import random
 import signal
 import sys
-import time
 import traceback
-from types import SimpleNamespace
 
 from greenlet import getcurrent, greenlet
 
@@ -40,13 +37,6 @@ class Clock:
         self.order = itertools.count()
         self._due: list[tuple[float, int, Thread, int]] = []
 
-    def install(self) -> None:
-        """Replace this interpreter's clocks."""
-        time.monotonic = lambda: self.now_s
-        time.time = lambda: EPOCH_UNIX_S + self.now_s
-        time.time_ns = lambda: int(1e9 * time.time())
-        time.sleep = self.sleep
-
     def monotonic_s(self) -> float:
         return self.now_s
 
@@ -55,6 +45,9 @@ class Clock:
 
     def event(self) -> "Event":
         return Event()
+
+    def lock(self) -> "Lock":
+        return Lock()
 
     def start_thread(self, work) -> "Thread":
         thread = Thread(work)
@@ -68,11 +61,7 @@ class Clock:
     def adopt_main_thread(self, process: "Process") -> None:
         self.thread = Thread(process=process)
         self.thread.stack = getcurrent()
-        self.enter(process)
-
-    def enter(self, process: "Process") -> None:
         self.process = process
-        os.environ = process.environ  # noqa: B003 - each simulated process has its own
 
     def sleep(self, length_s: float) -> None:
         until_s = self.now_s + length_s
@@ -104,7 +93,7 @@ class Clock:
         thread.waits += 1
         before = self.thread
         self.thread = thread
-        self.enter(thread.process)
+        self.process = thread.process
         if thread.loop is not before.loop:
             asyncio._set_running_loop(thread.loop)
         thread.stack.switch()
@@ -185,10 +174,6 @@ class Lock:
 
     def __exit__(self, *_) -> None:
         self._is_free.set()
-
-
-#: Takes the place of the module.
-THREADING = SimpleNamespace(Thread=Thread, Event=Event, Lock=Lock)
 
 
 class Future:

@@ -3,7 +3,6 @@
 import contextlib
 import random
 import signal
-import time
 from dataclasses import dataclass
 
 from support.simulation.clock import CLOCK, Event, Thread
@@ -50,11 +49,11 @@ class Faults:
 
     def begin(self, name: str, **options) -> Thread:
         def run() -> None:
-            episode = Episode(name, time.monotonic())
+            episode = Episode(name, CLOCK.now_s)
             self.episodes.append(episode)
             if getattr(self, name)(episode, **options) is False:
                 self.episodes.remove(episode)
-            episode.ended_s = time.monotonic()
+            episode.ended_s = CLOCK.now_s
 
         thread = Thread(run)
         thread.start()
@@ -101,7 +100,7 @@ class Faults:
             return False
         with self._noted(episode):
             machine.cuts += traffic
-            time.sleep(self._length_s(length_s))
+            CLOCK.sleep(self._length_s(length_s))
             for one in traffic:
                 machine.cuts.remove(one)
         return True
@@ -119,7 +118,7 @@ class Faults:
             return False
         with self._noted(episode):
             machine.mount.stall()
-            time.sleep(self._length_s(length_s))
+            CLOCK.sleep(self._length_s(length_s))
             machine.mount.thaw()
         return True
 
@@ -127,28 +126,28 @@ class Faults:
         if bucket := self._job.bucket:
             with self._noted(episode):
                 bucket.stalls += 1
-                time.sleep(self._length_s(length_s))
+                CLOCK.sleep(self._length_s(length_s))
                 bucket.stalls -= 1
             return
         machines = self._job.members()
         with self._noted(episode):
             for machine in machines:
                 machine.mount.stall()
-            time.sleep(self._length_s(length_s))
+            CLOCK.sleep(self._length_s(length_s))
             for machine in reversed(machines):  # clients never come back at the same moment
                 machine.mount.thaw()
-                time.sleep(self._chance.uniform(0, 4))
+                CLOCK.sleep(self._chance.uniform(0, 4))
 
     def fill_folder(self, episode, length_s=None):
         with self._noted(episode):
             self._job.volume.full += 1
-            time.sleep(self._length_s(length_s))
+            CLOCK.sleep(self._length_s(length_s))
             self._job.volume.full -= 1
 
     def exceed_quota(self, episode, length_s=None):
         with self._noted(episode):
             self._job.volume.over_quota += 1
-            time.sleep(self._length_s(length_s))
+            CLOCK.sleep(self._length_s(length_s))
             self._job.volume.over_quota -= 1
 
     def kill_agent(self, episode):
@@ -164,7 +163,7 @@ class Faults:
         with self._noted(episode):
             for machine in machines:
                 machine.delay_s = self._chance.uniform(0.05, 0.4)
-            time.sleep(self._length_s(None))
+            CLOCK.sleep(self._length_s(None))
             for machine in machines:
                 machine.delay_s = IDLE_DELAY_S
 
@@ -174,7 +173,7 @@ class Faults:
         with self._noted(episode):
             for process in processes:
                 process.send_signal(signal.SIGSTOP)
-            time.sleep(self._length_s(None))
+            CLOCK.sleep(self._length_s(None))
             for process in processes:
                 process.send_signal(signal.SIGCONT)
 
@@ -223,7 +222,7 @@ class Faults:
         return True
 
     def _replace(self, machine, delay_s=None) -> None:
-        time.sleep(delay_s or self._chance.choice((5, 20, 40, 200)))
+        CLOCK.sleep(delay_s or self._chance.choice((5, 20, 40, 200)))
         if not self._job.has_ended:
             self._job.add_machine(machine.index)
 
@@ -257,4 +256,4 @@ class Faults:
         self._job.has_ended = True
         for machine in self._job.members():
             machine.launcher.send_signal(signal.SIGTERM)
-            time.sleep(self._chance.uniform(0, 0.3))
+            CLOCK.sleep(self._chance.uniform(0, 0.3))

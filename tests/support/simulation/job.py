@@ -1,13 +1,11 @@
 """One simulated job: its machines, each with a launcher that runs the same line."""
 
 import contextlib
-import secrets
 from pathlib import Path
 
 from gridagent.wire.levels import CHECKPOINT, RESTART
 from gridagent.wire.levels import SESSION as SESSION_FRAMEWORK
 from gridctl.common import shared_files
-from gridctl.common.folder_log import FolderLog
 from gridctl.common.job_folder import JOBS, JobFolder, Term
 from gridctl.launch import jobs, main
 from gridctl.launch.arrival import Arrival
@@ -28,7 +26,7 @@ _RESTARTS_MAX = "100"
 
 
 class Job:
-    """Installs the seams. `nodes` train, and the `keeper` of the job's folder is as in `keeping`."""
+    """The only job of its process. `nodes` train, and the `keeper` of the job's folder is as in `keeping`."""
 
     def __init__(
         self, folder: Path, seed: int, script: Script, *, nodes: int, spares: int, keeper: str = FOLDER
@@ -46,15 +44,16 @@ class Job:
         self.has_ended = False  #: so that no node is replaced any more
         self.seated: set[str] = set()
         self.last_lines: list[str] = []  #: the summaries that the launchers have printed
-        seams.install(self.world, seed)
-        self.bucket = None if keeper == FOLDER else keeping.install(self.world.machines, keeper)
+        seams.begin(seed)
+        self.bucket = keeping.Bucket() if keeper == BUCKET else None
+        self.world.bucket = self.bucket
 
     def _top_of(self, machine: str) -> Path:
         return self.world.folder / (".gridctl" if self.keeper == FOLDER else f".gridctl-{machine}")
 
     def read_bucket(self) -> None:
         """Make `folder` what a laptop would find in the job's bucket now."""
-        log = FolderLog(keeping.URL, _SECRET)
+        log = self.bucket.open_log(keeping.URL, _SECRET)
         top = self._top_of("laptop")
         top.mkdir()
         log.download(top, *log.newest())
@@ -114,6 +113,7 @@ class Job:
         words = ["python", "train.py"]
         group = "group" if self.nodes + self.spares > 1 else ""
         launch = Launch(
+            ports=seams.launcher_ports(self.world),
             top=self._top_of(machine.name),
             bucket=keeping.URL if self.keeper == BUCKET else "",
             place=Place(nodes=self.nodes, spares=self.spares, index=machine.index, group=group, join_s=600.0),
@@ -129,7 +129,7 @@ class Job:
         )
         shape = self.nodes, self.spares, launch.ranks_per_node
         address = {"host": machine.name, "address": machine.name, "port": 1}
-        own = Applicant(token=secrets.token_hex(8), index=machine.index, shape=shape, **address)
+        own = Applicant(token=CLOCK.token_hex(8), index=machine.index, shape=shape, **address)
         options = main.Options(command=words, folder=launch.top, restarts={"--max-restarts": _RESTARTS_MAX})
         signals = seams.Signals()
         master = Master("n0", 29500, True, "job") if group and self.keeper == NODE else None
@@ -147,10 +147,10 @@ class Job:
                 LOG.note(f"has no seat in this start: {seat}")
                 self.has_ended |= bool(seat and seat.job)  # the next start is another simulation's
                 if seat and seat.job == self.folder.name:  # its leader, by whom this start learns of it
-                    term = self.folder.term_file(shared_files.newest(self.folder.terms) + 1)
-                    shared_files.claim(term, Term(start=seat.start, node=seat.node))
+                    term = self.folder.term_file(self.world.files.newest(self.folder.terms) + 1)
+                    self.world.files.claim(term, Term(start=seat.start, node=seat.node))
                 return 1
-            node = main._prepare(
+            node = main.prepare_node(
                 options, arrival.launch, seated, signals, secret=_SECRET * (self.keeper == NODE)
             )
         except (OSError, LaunchFailed) as error:

@@ -6,9 +6,9 @@ import random
 from types import SimpleNamespace
 
 from gridctl.common import folder_log
-from gridctl.launch.hosting import bucket, channel, host, meeting, mirror
-from support.simulation.clock import CLOCK, THREADING, Event, Process, Thread
-from support.simulation.machine import LOG, RANKS, RUNNERS, Machine
+from gridctl.launch.hosting import channel
+from support.simulation.clock import CLOCK, Event, Process, Thread
+from support.simulation.machine import RANKS, RUNNERS, Machine
 
 #: Who keeps a job's folder.
 FOLDER, NODE, BUCKET = "folder", "node", "bucket"
@@ -65,41 +65,47 @@ def _gets_answers(own: Machine, other: Machine) -> bool:
     return own.reaches(other, RUNNERS) if other.is_on else not other.is_silent
 
 
-def _replace_network(machines: dict[str, Machine]) -> None:
-    listeners = {}
-    ports = itertools.count(30000)
+class Peers:
+    """The network between hosts and guests, as `hosting.peers.Peers`."""
 
-    def bind(port: int, **_):
+    def __init__(self, machines: dict[str, Machine]) -> None:
+        self._machines = machines
+        self._listeners = {}
+        self._ports = itertools.count(30000)
+
+    def bind(self, port: int, **_):
         bound = contextlib.ExitStack()
-        bound.port = port or next(ports)
+        bound.port = port or next(self._ports)
         return bound
 
-    def listen(bound, identity, serve):
+    def new_identity(self) -> SimpleNamespace:
+        return SimpleNamespace(certificate=random.randbytes(16))
+
+    def is_private(self, _peer: str) -> bool:
+        return True
+
+    def listen(self, bound, identity, serve) -> SimpleNamespace:
         place = CLOCK.process.machine.name, bound.port
-        listeners[place] = CLOCK.process, identity, serve
-        return SimpleNamespace(port=bound.port, close=lambda: listeners.pop(place, None))
+        self._listeners[place] = CLOCK.process, identity, serve
+        return SimpleNamespace(port=bound.port, close=lambda: self._listeners.pop(place, None))
 
-    def answer(serve, end: _Connection) -> None:
-        with contextlib.suppress(OSError), contextlib.closing(end):
-            serve(channel.Channel(end))
-
-    def connect(name: str, port: int) -> channel.Channel:
-        if not _gets_answers(CLOCK.process.machine, machines[name]):
+    def connect(self, name: str, port: int) -> channel.Channel:
+        if not _gets_answers(CLOCK.process.machine, self._machines[name]):
             CLOCK.sleep(channel.TIMEOUT_S)
             raise TimeoutError("timed out")
-        process, identity, serve = listeners.get((name, port), (None, None, None))
+        process, identity, serve = self._listeners.get((name, port), (None, None, None))
         if process is None or process.status is not None:
             raise ConnectionRefusedError("Connection refused")
         own = _Connection(CLOCK.process, channel.TIMEOUT_S, identity.certificate)
         own.peer = _Connection(process, channel._IDLE_S, b"")
         own.peer.peer = own
-        Thread(answer, [serve, own.peer], process).start()
+        Thread(_answer, [serve, own.peer], process).start()
         return channel.Channel(own)
 
-    host.address = SimpleNamespace(bound_everywhere=bind, is_private=lambda _: True)
-    host.Identity = lambda: SimpleNamespace(certificate=random.randbytes(16))
-    host.Listener = listen
-    channel.Channel.to = connect
+
+def _answer(serve, end: _Connection) -> None:
+    with contextlib.suppress(OSError), contextlib.closing(end):
+        serve(channel.Channel(end))
 
 
 class Bucket:
@@ -110,6 +116,9 @@ class Bucket:
 
         self.stalls = 0  #: how many faults keep it from answering
         self._store = MemoryStore()
+
+    def open_log(self, url: str, secret: str) -> folder_log.FolderLog:
+        return folder_log.FolderLog(url, secret, store=self, pool=_in_turn, token_hex=CLOCK.token_hex)
 
     def __getattr__(self, name: str):
         def request(*args, **options):
@@ -132,20 +141,3 @@ class Bucket:
 
 def _in_turn(*_):
     return contextlib.nullcontext(SimpleNamespace(map=lambda work, items: list(map(work, items))))
-
-
-def install(machines: dict[str, Machine], keeper: str) -> Bucket | None:
-    """Change the product's modules for good, and return the job's bucket if it has one."""
-    _replace_network(machines)
-    for module in (host, meeting, mirror):
-        module.threading = THREADING
-    for module in (bucket, mirror):
-        module.say = lambda *lines: [LOG.note(f"says: {line}") for line in lines]
-    if keeper != BUCKET:
-        return None
-    import obstore.store
-
-    store = Bucket()
-    obstore.store.from_url = lambda *_, **__: store
-    folder_log.ThreadPoolExecutor = _in_turn
-    return store

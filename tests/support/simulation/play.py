@@ -1,4 +1,4 @@
-"""Play one story. Import this only once the virtual clock is installed."""
+"""Play one story."""
 
 import hashlib
 import os
@@ -32,24 +32,24 @@ def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str
     while not (training.stepped or job.has_ended):
         job.wait(1.0)
     story.strike(job, faults)
-    while any(one.ended_s > time.monotonic() for one in faults.episodes):
-        time.sleep(5.0)
-    calm_s = time.monotonic()
+    while any(one.ended_s > CLOCK.now_s for one in faults.episodes):
+        CLOCK.sleep(5.0)
+    calm_s = CLOCK.now_s
     due_s = calm_s + checks.patience_s(job, faults.episodes)
     job.wait(BEGIN_S + story.length_s - calm_s)
 
     def trains() -> bool:
         is_doomed = any(rank.fate for rank in training.living())
-        return not is_doomed and training.stepped[-1][0] > max(calm_s + _STEADY_S, time.monotonic() - 30)
+        return not is_doomed and training.stepped[-1][0] > max(calm_s + _STEADY_S, CLOCK.now_s - 30)
 
-    while not (job.has_ended or trains()) and time.monotonic() < due_s:
+    while not (job.has_ended or trains()) and CLOCK.now_s < due_s:
         job.wait(5.0)
     if not job.has_ended and trains():
         story.script.steps = min(story.script.steps, training.stepped[-1][2] + 3)
-        due_s = time.monotonic() + _EXIT_S + sum(length_s for length_s, _ in story.script.pauses.values())
+        due_s = CLOCK.now_s + _EXIT_S + sum(length_s for length_s, _ in story.script.pauses.values())
         due_s += story.script.export_s
-    while job.members() and time.monotonic() < due_s:
-        time.sleep(5.0)
+    while job.members() and CLOCK.now_s < due_s:
+        CLOCK.sleep(5.0)
     if job.bucket:
         job.read_bucket()
     broken = [text for check in checks.ALL for text in check(job, faults.episodes)]
@@ -61,12 +61,12 @@ def _play_first_start(job: Job) -> None:
     training = job.world.training
     job.start()
     while len(training.writes) < 2 * training.script.world_size:
-        time.sleep(5.0)
+        CLOCK.sleep(5.0)
     Faults(job, random.Random(0)).begin(PREEMPT).join()
     while job.members():
-        time.sleep(5.0)
+        CLOCK.sleep(5.0)
     job.forget_start()
-    time.sleep(60.0)
+    CLOCK.sleep(60.0)
 
 
 def play_and_exit(name: str, folder: Path, length_s: float, keeper: str, *, prints_log: bool) -> None:

@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -105,7 +104,7 @@ class Rank:
         self.rank = int(environ["RANK"])
         self.attempt = int(environ["GRIDAGENT_ATTEMPT"])
         self._group = training.groups.setdefault((environ["MASTER_ADDR"], environ["MASTER_PORT"]), Group())
-        self.began_s = time.monotonic()
+        self.began_s = CLOCK.now_s
         self.ended_s = float("inf")
         self.changed = Event()
         self.step = 0
@@ -131,10 +130,10 @@ class Rank:
 
     @property
     def cpu_s(self) -> float:
-        return self._busy_s + (time.monotonic() - self._busy_since_s if self._busy_since_s else 0.0)
+        return self._busy_s + (CLOCK.now_s - self._busy_since_s if self._busy_since_s else 0.0)
 
     def _note_end(self) -> None:
-        self.ended_s = time.monotonic()
+        self.ended_s = CLOCK.now_s
         LOG.note(f"rank {self.rank} of attempt {self.attempt} ends with {self.process.status}")
 
     def _main(self) -> int:
@@ -189,12 +188,12 @@ class Rank:
         if self.rank == 0 and self.step in script.pauses:
             self.place = "evaluate"
             length_s, is_busy = script.pauses[self.step]
-            (self.compute if is_busy else time.sleep)(length_s)
+            (self.compute if is_busy else CLOCK.sleep)(length_s)
         self.meet(script.timeout_s)
         self.step += 1
         self.printed_bytes += 20
         if self.rank == 0:
-            self.training.stepped.append((time.monotonic(), self.attempt, self.step))
+            self.training.stepped.append((CLOCK.now_s, self.attempt, self.step))
         is_due = self.step % script.save_every == 0 or self.step == script.steps
         if self._session:
             self._session.end_step(saves=is_due)
@@ -209,8 +208,8 @@ class Rank:
             Event().wait()
 
     def compute(self, length_s: float) -> None:
-        self._busy_since_s = time.monotonic()
-        time.sleep(length_s)
+        self._busy_since_s = CLOCK.now_s
+        CLOCK.sleep(length_s)
         self._busy_s = self.cpu_s
         self._busy_since_s = None
 
@@ -218,17 +217,17 @@ class Rank:
         """Wait in a collective until all ranks have entered it."""
         self.collectives += 1
         self.in_collective = True
-        self.entered_s = time.monotonic()
+        self.entered_s = CLOCK.now_s
         self.place = "all_reduce"
         self._group.wake()
-        until_s = time.monotonic() + timeout_s if timeout_s else None
+        until_s = CLOCK.now_s + timeout_s if timeout_s else None
         while not self._has_met():
             self.changed.clear()
-            if until_s and time.monotonic() >= until_s:
+            if until_s and CLOCK.now_s >= until_s:
                 self.has_timed_out = True
                 self.was_held_up = self.training.suspended_s > self.entered_s
                 raise Failed(_TIMED_OUT)
-            self.changed.wait(until_s and until_s - time.monotonic())
+            self.changed.wait(until_s and until_s - CLOCK.now_s)
         self.in_collective = False
 
     def _has_met(self) -> bool:
@@ -246,14 +245,14 @@ class Rank:
         """Write a checkpoint's file, and return whether there was room. The script goes on without."""
         self.place = "save"
         self.writing = name
-        time.sleep(_SAVE_S)
+        CLOCK.sleep(_SAVE_S)
         try:
             self.machine.mount.write(grows=True)
         except OSError:
             return False
         finally:
             self.writing = ""
-        self.training.writes.append((time.monotonic(), self.attempt))
+        self.training.writes.append((CLOCK.now_s, self.attempt))
         return True
 
     def _save(self) -> None:
@@ -262,7 +261,7 @@ class Rank:
             for older in sorted(path.parent.iterdir(), key=os.path.getmtime)[:-1]:
                 older.unlink()
             path.write_bytes(b"state")
-            os.utime(path, (time.time(), time.time()))
+            os.utime(path, (CLOCK.unix_s(), CLOCK.unix_s()))
             self.training.saved_step = self.step
 
 
@@ -277,7 +276,7 @@ class Session:
         self._loaded: wire.Shard | None = None
         self._commanded = Event()
         self._protection = wire.Protection(
-            resuming=os.environ.get("GRIDAGENT_RESUME") == "1", auto_resume=True, level=CHECKPOINT
+            resuming=CLOCK.process.environ.get("GRIDAGENT_RESUME") == "1", auto_resume=True, level=CHECKPOINT
         )
         self._link = Link("", self._hello)
         commands = (self.describe, self.checkpoint, self.load, self.probe, self.resume, self.requeue)
@@ -307,14 +306,14 @@ class Session:
     def end_step(self, *, saves: bool) -> None:
         rank = self._rank
         script = self._training.script
-        entry = wire.StepEntry(rank.step, time.time(), script.step_s, 1.0)
+        entry = wire.StepEntry(rank.step, CLOCK.unix_s(), script.step_s, 1.0)
         self._link.send(wire.Progress("train", rank.rank, self._epoch, [entry]))
         if saves and (saving := self._protection.saving) and rank.write(""):
             place = self._epoch, rank.step, rank.rank, script.world_size
-            shard = wire.Shard("train", saving.order, *place, time.time(), node=rank.machine.name)
+            shard = wire.Shard("train", saving.order, *place, CLOCK.unix_s(), node=rank.machine.name)
             wrapped_key = keys.wrap(saving.order.escrow, bytes(32), keys.key_purpose(shard))
             self._training.shards.append(replace(shard, wrapped_key=wrapped_key))
-            self._training.written.append((time.monotonic(), shard))
+            self._training.written.append((CLOCK.now_s, shard))
             self._tell(saving=replace(saving, step=rank.step))
 
     def end(self) -> None:
@@ -333,7 +332,7 @@ class Session:
     def load(self, args):
         self._check_waits()
         self._rank.place = "load"
-        time.sleep(_LOAD_S)
+        CLOCK.sleep(_LOAD_S)
         self._loaded = next(
             (one for one in self._training.shards if one.checkpoint == args["checkpoint"]), None
         )

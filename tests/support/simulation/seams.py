@@ -1,46 +1,35 @@
-"""Put simulated parts in the place of those through which the product touches its machine."""
+"""The ports that a simulated launcher and its controller are passed. No module is patched."""
 
 import asyncio
 import contextlib
 import logging
 import os
 import random
-import secrets
 import signal
-import socket
 from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
 
 from gridagent.common import journal
-from gridagent.inject.gridagent_levels import script_checkpoints
 from gridagent.wire.runner import STATE_PIPE
 from gridctl.client import routes
-from gridctl.common import shared_files
 from gridctl.control import in_folder
-from gridctl.control.fleet.ports import Ports
+from gridctl.control.fleet.ports import Ports as ControllerPorts
 from gridctl.control.incidents import digests
 from gridctl.errors import GridctlError, NoResponse
 from gridctl.home import Home
 from gridctl.launch import (
-    gathering,
-    leader,
-    membership,
-    node,
-    own_controller,
-    parts,
-    reporter,
-    runners,
-    space,
+    processes,
 )
-from gridctl.launch import main as launch
+from gridctl.launch.ports import Ports as LauncherPorts
 from gridctl.model.fleet import jobs
 from gridctl.ports.agents import READ_S
 from support.simulation.agent import Agent, Network
-from support.simulation.clock import CLOCK, THREADING, Future, Loop, Process
+from support.simulation.clock import CLOCK, Future, Loop, Process
+from support.simulation.keeping import Bucket, Peers
 from support.simulation.machine import LOG, Machine, MountedFolder, own_mount
-from support.simulation.runner import replace_in_runner, run_runner
+from support.simulation.runner import run_runner
 from support.simulation.script import Training
 
 _CONTROLLER_START_S = 1.5
@@ -63,8 +52,10 @@ class World:
     def __init__(self, folder: Path, training: Training) -> None:
         self.folder = folder
         self.training = training
+        self.bucket: Bucket | None = None
         self.files = MountedFolder()
         self.machines: dict[str, Machine] = {}
+        self.peers = Peers(self.machines)
         self.listeners = {}  #: the runners' ports
         self.controllers: dict[Path, ControllerProcess] = {}  #: by socket
         self.on_record = lambda: None  #: called after each record of the controller's journal
@@ -74,24 +65,12 @@ def _nothing(*_, **__) -> None:
     return None
 
 
-def _stub(**members):
-    """Return a class whose objects have these members, and ignore their arguments."""
-    return lambda *_, **__: SimpleNamespace(**members)
-
-
-def install(world: World, seed: int) -> None:
-    """Change the product's modules for good. Call it once, in a process of its own."""
-    _seed_all(seed)
-    _replace_system()
-    _replace_folder(world)
-    _replace_in_launcher(world)
-    replace_in_runner(world)
-
-
-def _seed_all(seed: int) -> None:
+def begin(seed: int) -> None:
+    """Seed all chance, and have the product log into `LOG`. Call it once, in a process of its own."""
     CLOCK.random.seed(seed)
     random.seed(seed)
-    secrets.token_hex = lambda size: random.randbytes(size).hex()
+    logging.basicConfig(handlers=[_ToLog()], level=logging.WARNING, force=True)
+    logging.getLogger("gridctl.launch").setLevel(logging.DEBUG)  # at which it logs its threads' errors
 
 
 class _ToLog(logging.Handler):
@@ -101,82 +80,78 @@ class _ToLog(logging.Handler):
             CLOCK.errors.append(f"{CLOCK.process.name}: {self.format(record)}")
 
 
-def _replace_system() -> None:
-    os.getpid = lambda: CLOCK.process.pid
-    os.fsync = _nothing
-    socket.gethostname = lambda: CLOCK.process.machine.name
-    signal.signal = lambda number, handler: CLOCK.process.handlers.update({number: handler})
-    signal.set_wakeup_fd = _nothing
-    for module in (membership, leader):
-        module.threading = THREADING
-    for module in (membership, leader, node, reporter, runners, gathering, launch):
-        module.say = lambda *lines: [LOG.note(f"says: {line}") for line in lines]
-    logging.basicConfig(handlers=[_ToLog()], level=logging.WARNING, force=True)
-    logging.getLogger("gridctl.launch").setLevel(logging.DEBUG)  # at which it logs its threads' errors
-
-
-# ------------------------------------------------------------------------------------------------- the folder
-
-
-def _through_mount(owner, name: str, before) -> None:
-    real = getattr(owner, name)
-
-    def call(*args, **options):
-        before(*args)
-        return real(*args, **options)
-
-    setattr(owner, name, call)
-
-
-def _date_starts() -> None:
-    """A leader tells a start's age by its file, which the real clock has dated."""
-    began_s: dict[int, float] = {}
-
-    def start_file(job, number: int):
-        age_s = CLOCK.monotonic_s() - began_s.setdefault(number, CLOCK.monotonic_s())
-        return SimpleNamespace(stat=lambda: SimpleNamespace(st_mtime=job.terms.stat().st_mtime - age_s))
-
-    reporter.start_file = start_file
-
-
-def _replace_folder(world: World) -> None:
-    def before_scan(_folder: str) -> None:
-        own_mount().read()
-        CLOCK.sleep(0.01)  # by which the runner paces its scans
-
-    _through_mount(shared_files, "names", lambda *_: own_mount().read())
-    _through_mount(shared_files, "read", lambda *_: own_mount().read())
-    _through_mount(shared_files, "_write", lambda path, *_: own_mount().write(grows=not os.path.exists(path)))
-    _through_mount(script_checkpoints, "_entries", before_scan)
-    _date_starts()
-    real_check = space.SpaceCheck.__init__
-
-    def make_check(check: space.SpaceCheck, *args) -> None:
-        real_check(check, *args)
-        check._file = SimpleNamespace(write_bytes=lambda _: own_mount().write(grows=True), unlink=_nothing)
-
-    space.SpaceCheck.__init__ = make_check
-    space._NEEDED_BYTES = 1
-
-
 # ----------------------------------------------------------------------------------------------- the launcher
 
 
-class Signals(node.Signals):
-    """The real ones, with a simulated wait."""
+def launcher_ports(world: World) -> LauncherPorts:
+    """Return those of the process that calls it."""
+    return LauncherPorts(
+        clock=CLOCK,
+        files=world.files,
+        processes=_Processes(world),
+        peers=world.peers,
+        environ=CLOCK.process.environ,
+        say=_say,
+        token_hex=CLOCK.token_hex,
+        controller_client=lambda home: contextlib.nullcontext(_client(world, home)),
+        folder_log=lambda url, secret: world.bucket.open_log(url, secret),
+        scratch=lambda: _scratch(world),
+        output_copy=lambda *_: SimpleNamespace(close=_nothing),
+        kept_checkpoints=lambda parent, *_: SimpleNamespace(path=parent, close=_nothing),
+    )
 
-    def __init__(self) -> None:
-        super().__init__()
+
+def _say(*lines: str) -> None:
+    for line in lines:
+        LOG.note(f"says: {line}")
+
+
+def _scratch(world: World) -> SimpleNamespace:
+    disk = world.folder / "scratch" / str(CLOCK.process.pid)
+    disk.mkdir(parents=True)
+    return SimpleNamespace(disk=disk, memory=disk, janitor_pid=0, remove=_nothing, keep_if_killed=_nothing)
+
+
+class Signals(processes.Signals):
+    """The real ones, of a simulated process."""
+
+    def _catch(self, numbers) -> None:
         self._process = CLOCK.process
+        self._process.handlers |= dict.fromkeys(numbers, self._on_signal)
 
     def wake(self) -> None:
         self._process.news.set()
+
+    def wait(self, _pipes, timeout_s: float) -> bool:
+        self._process.wait_for_news(timeout_s)
+        return False
+
+
+class _Processes:
+    descendants = left_by_ranks = list
+    end_descendants = _nothing  # they die with the launcher
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def start_daemon(self, words, _log, _environ) -> "_Daemon":
+        return _Daemon(self._world, words)
+
+    def start_runner(self, command, environ, state_pipe: int) -> Process:
+        pipe = os.dup(state_pipe)
+        environ = {**environ, STATE_PIPE: str(pipe)}
+        process = Process("runner", CLOCK.process.machine, lambda: run_runner(command, self._world), environ)
+        process.on_exit.append(lambda: os.close(pipe))
+        return process
+
+    def start_witness(self) -> SimpleNamespace:
+        return SimpleNamespace(close=_nothing, pids=[], has_seen_notice=bool)
 
 
 class _Daemon:
     """An agent's or a controller's process."""
 
-    def __init__(self, world: World, words, _log, environ) -> None:
+    def __init__(self, world: World, words) -> None:
         if words[0] == "gridagent":
             home = Path(words[2].removeprefix("--home="))
             machine = CLOCK.process.machine
@@ -197,39 +172,6 @@ class _Daemon:
             self._controller.loop.call_soon(self._controller.stop.set)
             self._process.ended.wait(wait_s)
         self._process.send_signal(signal.SIGKILL)
-
-
-def _replace_in_launcher(world: World) -> None:
-    def make_scratch():
-        disk = world.folder / "scratch" / str(os.getpid())
-        disk.mkdir(parents=True)
-        return SimpleNamespace(
-            disk=disk, memory=disk, janitor_pid=0, remove=_nothing, keep_if_killed=_nothing
-        )
-
-    def start_runner(command, *, env, pass_fds, **_) -> Process:
-        pipe = os.dup(pass_fds[0])
-        environ = {**env, STATE_PIPE: str(pipe)}
-        process = Process(
-            "runner", CLOCK.process.machine, lambda: run_runner(command, world.training), environ
-        )
-        process.on_exit.append(lambda: os.close(pipe))
-        return process
-
-    def select(_readers, _writers, _errors, timeout_s):
-        CLOCK.process.wait_for_news(timeout_s)
-        return [], [], []
-
-    node.Scratch = make_scratch
-    node.OutputCopy = _stub(close=_nothing)
-    node.KeptCheckpoints = lambda parent, *_: SimpleNamespace(path=parent, close=_nothing)
-    node.Witness = _stub(close=_nothing, pids=[], has_seen_notice=lambda: False)
-    node.descendants = node.left_by_ranks = list
-    node.end_descendants = _nothing  # they die with the launcher
-    node.select = SimpleNamespace(select=select)
-    runners.subprocess = SimpleNamespace(Popen=start_runner)
-    parts.Daemon = lambda *args: _Daemon(world, *args)
-    own_controller.OwnController._client = lambda self: _client(world, self._part.home)
 
 
 # --------------------------------------------------------------------------------------------- the controller
@@ -268,7 +210,7 @@ class ControllerProcess:
         self.stop = asyncio.Event()
         self.controller: _Controller | None = None  #: once it listens
         self._home = Home(folder, folder, socket_file=socket_file, files=world.files)
-        self._ports = Ports(
+        self._ports = ControllerPorts(
             clock=CLOCK,
             token_hex=CLOCK.token_hex,
             transport=lambda *_: Network(world.machines),
@@ -310,9 +252,8 @@ class ControllerProcess:
             raise NoResponse("the controller does not answer") from None
 
 
-@contextlib.contextmanager
 def _client(world: World, home: Home):
-    """Yield what a launcher uses of the controller's API."""
+    """Return what a launcher uses of the controller's API."""
 
     def health(controller) -> dict:
         return {
@@ -341,5 +282,4 @@ def _client(world: World, home: Home):
         return process.ask(health, options["read_s"])
 
     process = world.controllers[home.socket]
-    with contextlib.suppress(GridctlError):
-        yield SimpleNamespace(request=request, view=view, call=call)
+    return SimpleNamespace(request=request, view=view, call=call)

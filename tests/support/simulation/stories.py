@@ -2,10 +2,10 @@
 
 import random
 import signal
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from support.simulation.clock import CLOCK
 from support.simulation.faults import HARMFUL, HARMLESS, PREEMPT, Faults
 from support.simulation.job import Job
 from support.simulation.machine import LOG, Machine
@@ -66,8 +66,8 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
     is_preempted = chance.random() < 0.1
 
     def strike(job: Job, faults: Faults) -> None:
-        until_s = time.monotonic() + _FAULTS_SHARE * length_s
-        while not job.has_ended and (left_s := until_s - time.monotonic()) > 0:
+        until_s = CLOCK.now_s + _FAULTS_SHARE * length_s
+        while not job.has_ended and (left_s := until_s - CLOCK.now_s) > 0:
             job.wait(min(left_s, chance.expovariate(14 / length_s)))
             for _ in range(chance.choice((1, 1, 2, 2, 3))):
                 name = PREEMPT if is_preempted and chance.random() < 0.1 else chance.choice(names)
@@ -77,7 +77,7 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
                 if chance.random() < 0.5:
                     faults.wait_for_records(chance.randint(1, 25), 60.0)
                 else:
-                    time.sleep(chance.uniform(0, 25))
+                    CLOCK.sleep(chance.uniform(0, 25))
 
     spares = chance.choice((0, 1, 1))
     if seed >= _FIRST_EXPORTING:
@@ -95,14 +95,14 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
 def _during_export(chance: random.Random) -> Callable[[Job, Faults], None]:
     def strike(job: Job, faults: Faults) -> None:
         while not any(rank.place == "export" for rank in job.world.training.ranks):
-            time.sleep(1.0)
+            CLOCK.sleep(1.0)
         for _ in range(chance.choice((1, 1, 2))):
-            time.sleep(chance.uniform(0, 20))
+            CLOCK.sleep(chance.uniform(0, 20))
             name = chance.choice((*HARMLESS, *HARMFUL, "lose_node", "lose_leader", "evict_node"))
             job.has_been_harmed |= name not in HARMLESS
             if not job.has_ended:
                 faults.begin(name)
-        time.sleep(1.0)  # for the last fault to begin
+        CLOCK.sleep(1.0)  # for the last fault to begin
 
     return strike
 
@@ -115,14 +115,14 @@ def _repeating(chance: random.Random, length_s: float) -> Callable[[Job, Faults]
     names = [chance.choice((*HARMFUL, "lose_follower")), *chance.sample(HARMLESS, chance.randint(0, 1))]
 
     def strike(job: Job, faults: Faults) -> None:
-        until_s = time.monotonic() + _FAULTS_SHARE * length_s
+        until_s = CLOCK.now_s + _FAULTS_SHARE * length_s
         training = job.world.training
         job.has_been_harmed = True
-        while not job.has_ended and time.monotonic() < until_s:
+        while not job.has_ended and CLOCK.now_s < until_s:
             faults.begin(chance.choice(names)).join()
-            time.sleep(5.0)
+            CLOCK.sleep(5.0)
             writes = len(training.writes)
-            while not job.has_ended and len(training.writes) < writes + 4 and time.monotonic() < until_s:
+            while not job.has_ended and len(training.writes) < writes + 4 and CLOCK.now_s < until_s:
                 job.wait(5.0)
 
     return strike
@@ -140,53 +140,53 @@ def _followers(job: Job) -> list[Machine]:
 
 def _one(name: str, **options) -> Callable[[Job, Faults], None]:
     def strike(_job: Job, faults: Faults) -> None:
-        time.sleep(40)
+        CLOCK.sleep(40)
         faults.begin(name, **options).join()
 
     return strike
 
 
 def _cut_rank_0(job: Job, faults: Faults) -> None:
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("cut_agent", length_s=200, machine=job.members()[0]).join()
 
 
 def _preempt_after_loss(_job: Job, faults: Faults) -> None:
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("lose_leader", is_silent=False)
-    time.sleep(8)
+    CLOCK.sleep(8)
     faults.begin(PREEMPT)
 
 
 def _lose_nodes_during_restores(job: Job, faults: Faults) -> None:
     for _ in range(4):
-        time.sleep(200)
+        CLOCK.sleep(200)
         faults.begin("lose_leader", is_silent=False, delay_s=30).join()
-    time.sleep(200)
+    CLOCK.sleep(200)
     faults.begin("kill_rank")
     for _ in range(240):
         if any(rank.place == "load" for rank in job.world.training.living()):
             break
-        time.sleep(0.5)
+        CLOCK.sleep(0.5)
     faults.begin("kill_controller")
 
 
 def _lose_spares_and_a_leader(_job: Job, faults: Faults) -> None:
     for name in ("lose_spare", "lose_spare", "lose_node", "kill_controller"):
-        time.sleep(200)
+        CLOCK.sleep(200)
         faults.begin(name).join()
 
 
 def _lose_others_than_the_leader(job: Job, faults: Faults) -> None:
     for _ in range(5):
-        time.sleep(200)
+        CLOCK.sleep(200)
         faults.begin("lose_follower", delay_s=30).join()
 
 
 def _preempt_after_losing_the_controller(_job: Job, faults: Faults) -> None:
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("lose_leader", is_silent=True)
-    time.sleep(2)
+    CLOCK.sleep(2)
     faults.begin(PREEMPT)
 
 
@@ -194,9 +194,9 @@ def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]
     """So many silent nodes look like a blind controller, which must not give them up, nor wait for ever."""
 
     def strike(job: Job, faults: Faults) -> None:
-        time.sleep(40)
+        CLOCK.sleep(40)
         cuts = [faults.begin(cut, length_s=800, machine=machine) for machine in _followers(job)]
-        time.sleep(30)
+        CLOCK.sleep(30)
         faults.begin(fault)
         for one in cuts:
             one.join()
@@ -206,17 +206,17 @@ def _behind_silent_agents(cut: str, fault: str) -> Callable[[Job, Faults], None]
 
 def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
     """The job trains on while a node is silent, so that time is not lost."""
-    time.sleep(40)
+    CLOCK.sleep(40)
     follower = _followers(job)[0]
     cut = faults.begin("cut_control", length_s=130, machine=follower)
-    time.sleep(100)
+    CLOCK.sleep(100)
     faults.begin("kill_rank", machine=follower)
     cut.join()
 
 
 def _cut_agent_in_pause(job: Job, faults: Faults) -> None:
     """No step shows that the silent node is sound, so it gets an incident."""
-    time.sleep(60)
+    CLOCK.sleep(60)
     follower = _followers(job)[0]
     faults.begin("cut_agent", length_s=40, machine=follower).join()
 
@@ -227,9 +227,9 @@ def _cut_in_pause(rank: int, fault: str = "cut_control", then: str = "") -> Call
     def strike(job: Job, faults: Faults) -> None:
         ranks = sorted(job.world.training.living(), key=lambda one: one.rank)
         while ranks[0].place != "evaluate":
-            time.sleep(0.2)
+            CLOCK.sleep(0.2)
         cut = faults.begin(fault, length_s=200, machine=ranks[rank].machine)
-        time.sleep(40)
+        CLOCK.sleep(40)
         if then:
             faults.begin(then, machine=ranks[1 - rank].machine)
         cut.join()
@@ -240,25 +240,25 @@ def _cut_in_pause(rank: int, fault: str = "cut_control", then: str = "") -> Call
 def _kill_in_export(job: Job, faults: Faults) -> None:
     """Only rank 0's neighbours ask it of their own accord."""
     while not (last := [rank for rank in job.world.training.living() if rank.place == "export"]):
-        time.sleep(1.0)
-    time.sleep(40)
+        CLOCK.sleep(1.0)
+    CLOCK.sleep(40)
     faults.begin("kill_rank", machine=last[0].machine).join()
 
 
 def _replace_all_between_saves(job: Job, faults: Faults) -> None:
     """In the end no runner is left that was there when the newest checkpoint was written."""
     while not (job.world.training.writes or job.start_number > 1):
-        time.sleep(5)
+        CLOCK.sleep(5)
     for _ in range(4):
-        time.sleep(40)
+        CLOCK.sleep(40)
         faults.begin("lose_leader", is_silent=False, delay_s=30).join()
 
 
 def _lose_last_founder_after_restart(job: Job, faults: Faults) -> None:
     """The only node that is left has joined just before, and its rank is still starting."""
     while not job.world.training.writes:
-        time.sleep(5)
-    time.sleep(40)
+        CLOCK.sleep(5)
+    CLOCK.sleep(40)
     faults.begin("lose_follower", is_silent=False, delay_s=20)
     while "journal: step end done" not in LOG.lines[-1]:
         faults.wait_for_records(1, 60.0)
@@ -269,7 +269,7 @@ def _cut_only_node(network_s: float) -> Callable[[Job, Faults], None]:
     """Its folder is away for 100 s, and so its next save waits."""
 
     def strike(job: Job, faults: Faults) -> None:
-        time.sleep(40)
+        CLOCK.sleep(40)
         machine = job.world.training.living()[0].machine
         cut = faults.begin("cut_node", length_s=network_s, machine=machine)
         faults.begin("stall_mount", length_s=100, machine=machine).join()
@@ -280,17 +280,17 @@ def _cut_only_node(network_s: float) -> Callable[[Job, Faults], None]:
 
 def _take_only_node_for_lost(job: Job, faults: Faults) -> None:
     """Its network is back just as the spare takes over, but it trains on until it has its folder again."""
-    time.sleep(100)
+    CLOCK.sleep(100)
     machine = job.world.training.living()[0].machine
     stall = faults.begin("stall_mount", length_s=70, machine=machine)
-    time.sleep(20)
+    CLOCK.sleep(20)
     faults.begin("cut_control", length_s=19, machine=machine)
     stall.join()
 
 
 def _leave_only_node_its_runners(job: Job, faults: Faults) -> None:
     """Its agent and its folder are away for minutes. Only the spare's runners can tell that it lives."""
-    time.sleep(40)
+    CLOCK.sleep(40)
     machine = job.world.training.living()[0].machine
     cut = faults.begin("cut_agent", length_s=300, machine=machine)
     faults.begin("stall_mount", length_s=300, machine=machine).join()
@@ -298,14 +298,14 @@ def _leave_only_node_its_runners(job: Job, faults: Faults) -> None:
 
 
 def _stall_after_losing_spare(job: Job, faults: Faults) -> None:
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("lose_spare", delay_s=2000)
     faults.begin("stall_mounts", length_s=1200).join()
 
 
 def _fill_folder_in_restart(step: str, length_s: float) -> Callable[[Job, Faults], None]:
     def strike(job: Job, faults: Faults) -> None:
-        time.sleep(40)
+        CLOCK.sleep(40)
         faults.begin("kill_rank")
         while f"journal: step {step} started" not in LOG.lines[-1]:
             faults.wait_for_records(1, 60.0)
@@ -316,7 +316,7 @@ def _fill_folder_in_restart(step: str, length_s: float) -> Callable[[Job, Faults
 
 def _call_restart_off(job: Job, faults: Faults) -> None:
     """A stopped rank goes on just before the order to restart it, which only the spare then follows."""
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("stop_rank")
     while "journal: step stop started" not in LOG.lines[-1]:
         faults.wait_for_records(1, 60.0)
@@ -324,15 +324,15 @@ def _call_restart_off(job: Job, faults: Faults) -> None:
     controller.send_signal(signal.SIGSTOP)
     for rank in job.world.training.living():
         rank.process.send_signal(signal.SIGCONT)
-    time.sleep(3)
+    CLOCK.sleep(3)
     controller.send_signal(signal.SIGCONT)
-    time.sleep(700)
+    CLOCK.sleep(700)
     faults.begin("lose_follower", is_silent=False).join()
 
 
 def _lose_leading_spare_in_restart(job: Job, faults: Faults) -> None:
     """The restart has reached every rank, but its run cannot hear from the spare again."""
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("kill_rank")
     while "journal: step start done" not in LOG.lines[-1]:
         faults.wait_for_records(1, 60.0)
@@ -341,8 +341,8 @@ def _lose_leading_spare_in_restart(job: Job, faults: Faults) -> None:
 
 def _fill_folder_while_resuming(job: Job, faults: Faults) -> None:
     while not job.world.training.writes:
-        time.sleep(5)
-    time.sleep(10)
+        CLOCK.sleep(5)
+    CLOCK.sleep(10)
     faults.begin("kill_rank")
     while "checkpoint-restore committed" not in LOG.lines[-1]:
         faults.wait_for_records(1, 60.0)
@@ -351,10 +351,10 @@ def _fill_folder_while_resuming(job: Job, faults: Faults) -> None:
 
 def _kill_after_a_stall(job: Job, faults: Faults) -> None:
     """Only its saves show that the job gets on between the kills."""
-    time.sleep(40)
+    CLOCK.sleep(40)
     faults.begin("stall_mounts", length_s=20).join()
     for wait_s in (200, 10, 220):
-        time.sleep(wait_s)
+        CLOCK.sleep(wait_s)
         last = max(job.world.training.living(), key=lambda rank: rank.rank, default=None)
         faults.begin("kill_rank", machine=last and last.machine)
 

@@ -14,7 +14,7 @@ from gridctl.common.job_folder import LEADER_SILENT_S, JobFolder, Term
 from gridctl.errors import Refused
 from gridctl.ha.folder import FolderJournal
 from gridctl.home import Home
-from gridctl.launch import election, jobs
+from gridctl.launch import jobs
 from gridctl.launch.election import Election
 from gridctl.launch.records import JobRecord
 
@@ -28,14 +28,13 @@ def job(tmp_path) -> JobFolder:
 class Clock:
     now_s = 0.0
 
-    def monotonic(self) -> float:
+    def monotonic_s(self) -> float:
         return self.now_s
 
 
 @pytest.fixture
-def clock(monkeypatch) -> Clock:
-    monkeypatch.setattr(election, "time", found := Clock())
-    return found
+def clock() -> Clock:
+    return Clock()
 
 
 def run(clock: Clock, seconds: float, *members: Election) -> list[int]:
@@ -82,7 +81,7 @@ def test_a_name_that_nfs_has_cached_as_missing_is_found(tmp_path, monkeypatch) -
 
 
 def test_a_leader_stays_while_it_is_heard_and_has_one_successor_when_it_is_not(job, clock) -> None:
-    first, second, third = (Election(job, 1, f"n{turn}", turn) for turn in range(3))
+    first, second, third = (Election(job, 1, f"n{turn}", turn, clock) for turn in range(3))
     assert run(clock, 60, third, second, first) == [0, 0, 1]
     assert run(clock, LEADER_SILENT_S - 1, third, second) == [0, 0]
     assert run(clock, 60, third, second) == [0, 2]
@@ -90,21 +89,21 @@ def test_a_leader_stays_while_it_is_heard_and_has_one_successor_when_it_is_not(j
 
 
 def test_a_job_that_was_suspended_as_a_whole_keeps_its_leader(job, clock) -> None:
-    first, second = Election(job, 1, "a", 0), Election(job, 1, "b", 1)
+    first, second = Election(job, 1, "a", 0, clock), Election(job, 1, "b", 1, clock)
     run(clock, 5, first, second)
     clock.now_s += 3600
     assert run(clock, 60, second, first) == [0, 1]
 
 
 def test_a_leader_that_resigns_is_followed_at_once(job, clock) -> None:
-    first, second = Election(job, 1, "a", 0), Election(job, 1, "b", 1)
+    first, second = Election(job, 1, "a", 0, clock), Election(job, 1, "b", 1, clock)
     run(clock, 5, first, second)
     first.publish(replace(first.leader, has_resigned=True))
     assert run(clock, 3, first, second) == [0, 2]
 
 
 def test_a_launcher_of_an_earlier_start_never_leads_again(job, clock) -> None:
-    old = Election(job, 1, "a", 1)
+    old = Election(job, 1, "a", 1, clock)
     job.start(2).mkdir()
     assert run(clock, 60, old) == [0]
     assert old.is_superseded
