@@ -7,11 +7,10 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Collection, Iterator
-
-import psutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
+
+import psutil
 
 from gridagent.common.local.environment import TASK
 from gridagent.runner.relay import Witness

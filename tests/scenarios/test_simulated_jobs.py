@@ -24,9 +24,9 @@ KNOWN = (
 )
 
 
-def play(*words: str) -> str:
-    """The command replaces the clock and forks, which pytest's process must not."""
-    command = [sys.executable, "-m", "support.simulation", *words]
+def play(*words: str, module: str = "support.simulation") -> str:
+    """The command forks, which pytest's process must not."""
+    command = [sys.executable, "-m", module, *words]
     environ = {**os.environ, "PYTHONPATH": str(TESTS)}
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -36,6 +36,12 @@ def play(*words: str) -> str:
 @pytest.mark.costly
 def test_no_story_that_has_harmed_a_real_job_does_so_again() -> None:
     assert f"{len(KNOWN)} of {len(KNOWN)} stories pass" in play(*KNOWN)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("keeper", ["bucket", *in_full("folder", "node")])
+def test_the_simulation_patches_no_module_and_no_class(keeper, tmp_path) -> None:
+    assert play("only-node-lost", keeper, str(tmp_path), module="support.simulation.patches") == "checked\n"
 
 
 @pytest.mark.costly

@@ -248,7 +248,9 @@ class CheckpointManager:
             audit = Audit(what="checkpoint-restore", state="failed", id=checkpoint, who=POLICY, text=why)
             self._fleet.state.write(replace(audit, rest={"session": session, "failure": why}))
             return
-        if begun_unix_s and 0 <= self._fleet.clock.unix_s() - begun_unix_s[-1] < backoff_s(len(begun_unix_s), 2.0, math.inf):
+        if begun_unix_s and 0 <= self._fleet.clock.unix_s() - begun_unix_s[-1] < backoff_s(
+            len(begun_unix_s), 2.0, math.inf
+        ):
             self._last_progress.pop(job, None)
             return
         gate = Gate(who=POLICY, reason="auto", yes=True)

@@ -1,7 +1,6 @@
 """Keep a swap proposed for each job on a drained node, and apply it where `auto` is armed."""
 
 import contextlib
-import time
 from functools import partial
 
 from msgspec.structs import replace
@@ -126,7 +125,7 @@ def enter(journal: JournalState, drain: Drain, state: str, text: str) -> None:
     if state == "begun" and drain.incident and journal.incidents.get(drain.incident) is None:
         open_incident(journal, drain.incident, NODE_DRAINED, drain.node, "", drain.title)
     if state in ("lifted", "vacated") and drain.incident:
-        for plan in journal.claims(time.time()).plans:
+        for plan in journal.claims(journal.clock.unix_s()).plans:
             if plan.incident == drain.incident:
                 withdraw(journal, plan, text)
         close_incident(

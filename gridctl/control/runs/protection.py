@@ -240,7 +240,9 @@ class Protector:
                     await self._run(job, what, request, effort)
             except (GridctlError, AgentError) as error:
                 effort.obstacle, effort.tries = str(error), effort.tries + 1
-                effort.next_s = self._fleet.clock.monotonic_s() + backoff_s(effort.tries, RETRY_S, RETRY_MAX_S)
+                effort.next_s = self._fleet.clock.monotonic_s() + backoff_s(
+                    effort.tries, RETRY_S, RETRY_MAX_S
+                )
                 if effort.tries > 1:  # the first may well have met a recovery
                     self._note(job, f"{what} of {job.name} are not set yet: {error}", what)
             else:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.common.home import AgentConfig
 from gridagent.node.api import arrived_dscp
 from gridagent.node.fabric.prober import Prober
@@ -127,7 +128,9 @@ def test_a_large_fleet_is_probed_within_bounds(monkeypatch: pytest.MonkeyPatch) 
             raise AgentRefused("forbidden", "not for this caller", 403)
         return [PathReading("answered", round_trips_us=[9], bytes_per_s=1e9)] * 2
 
-    fleet: Any = SimpleNamespace(nodes=nodes, paths=PathLog(), policy=Policy(), read_only="")
+    fleet: Any = SimpleNamespace(
+        clock=SYSTEM_CLOCK, nodes=nodes, paths=PathLog(), policy=Policy(), read_only=""
+    )
     fleet.agents = SimpleNamespace(fabric=answer)
     fleet.poll = SimpleNamespace(poll_now=lambda _: asyncio.sleep(0))
 

@@ -107,6 +107,7 @@ class World:
             return self.look()
 
         return SimpleNamespace(
+            clock=self.state.clock,
             state=self.state,
             nodes=self.nodes,
             policy=Policy(auto="unattended"),
@@ -115,7 +116,9 @@ class World:
             role=SimpleNamespace(lost_nodes=set, newest_attempt=int),
             checks=SimpleNamespace(may_start=lambda _: None),
             files=SimpleNamespace(config_error=""),
-            poll=SimpleNamespace(nodes=self.nodes, poll_now=poll_now, lag=Lag()),
+            poll=SimpleNamespace(
+                nodes=self.nodes, poll_now=poll_now, lag=Lag(time.monotonic), clock=self.state.clock
+            ),
             devices=SimpleNamespace(samples_for=lambda _: {}),
             scheduling=SchedulerView([]),
             agents=None,
@@ -125,7 +128,11 @@ class World:
         """Return that of a new controller."""
         allocations = SimpleNamespace(end_of=lambda _: None, is_in_doubt=lambda _: False)
         ops = SimpleNamespace(
-            checks=self.fleet.checks, leased=self._leased, run=self._call, preempt=self._nothing
+            new_id=self.state.new_id,
+            checks=self.fleet.checks,
+            leased=self._leased,
+            run=self._call,
+            preempt=self._nothing,
         )
         runs = SimpleNamespace(plan=self._plan, apply=self._apply, wait=self._wait)
         tests = SimpleNamespace(test=self._nothing, quarantine_failed=lambda _: None)

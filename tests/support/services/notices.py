@@ -13,6 +13,7 @@ from typing import Any
 from aiohttp import web
 
 from gridagent.common import journal
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridctl.control.incidents.notifier import Notifier
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
@@ -28,10 +29,11 @@ PATIENCE_S = 60.0
 class NotifierHarness:
     """A controller's home and journal, without its nodes."""
 
-    def __init__(self, home: Path, config: str) -> None:
+    def __init__(self, home: Path, config: str, clock=SYSTEM_CLOCK) -> None:
+        self.clock = clock
         self.home = Home.at(home)
         self.home.notify_file.write_text(config)
-        self.state = JournalState(self.home, "test")
+        self.state = JournalState(self.home, "test", clock=clock)
         self.nodes: dict[str, Node] = {}
         self.read_only = self.config_error = ""
         self.files = self

@@ -12,7 +12,7 @@ from gridagent.common.local.environment import TASK
 from gridagent.node.exits.process import state
 from gridagent.runner.hook import with_hook
 from gridagent.runner.tree import read_process
-from gridctl.launch.processes import left_by_ranks
+from gridctl.launch.processes import Processes
 from support.fleets.agents import wait_for
 
 ENDS_ITS_MAIN_THREAD = """
@@ -48,8 +48,8 @@ def test_a_zombie_whose_thread_lives_has_not_exited() -> None:
 
 def test_only_what_has_a_ranks_variables_was_left_by_it(cat: subprocess.Popen[bytes]) -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
-        wait_for("the rank's process is found", lambda: cat.pid in left_by_ranks())
-        assert other.pid not in left_by_ranks()
+        wait_for("the rank's process is found", lambda: cat.pid in Processes().left_by_ranks())
+        assert other.pid not in Processes().left_by_ranks()
 
 
 def test_the_runner_of_a_borrowed_spare_works_in_a_python_without_packages(tmp_path) -> None:

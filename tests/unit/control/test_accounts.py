@@ -31,7 +31,11 @@ class Site(Night):
         self.history, self.now_unix_s = History(home.journal), 1_800_000_000.0
         super().__init__(JournalState(home, "test", Journal(home.journal, clock=lambda: self.now_unix_s)))
         self.fleet = SimpleNamespace(
-            state=self.state, nodes={}, policy=Policy(), home=SimpleNamespace(job=None)
+            clock=self.state.clock,
+            state=self.state,
+            nodes={},
+            policy=Policy(),
+            home=SimpleNamespace(job=None),
         )
 
     def n2(self, **status) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.wire import LaunchSpec, OpStatus, StreamRecord
 from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.control.runs.executor import Driver
@@ -81,6 +82,7 @@ def driven(plan: Plan, log: StepLog, poll: Callable[[], Mapping[str, Node]]) -> 
         ledger = SimpleNamespace(runs=runs, write=write, advancing={}, proofs=ProofRecords({}))
         lease = SimpleNamespace(fence_on=lambda _: 1, holder="h")
         world: Any = SimpleNamespace(
+            clock=SYSTEM_CLOCK,
             state=ledger,
             lease=lease,
             steps=log,
@@ -157,6 +159,7 @@ def test_one_lost_reply_with_a_ranks_command_fails_no_call(timeouts, code):
     spec = LaunchSpec(job=JOB, rank=1, world_size=3, argv=["train"], cwd="/", env={})
     done = OpStatus(id="op", kind="handover.specialise", run="r1", state="done", t_unix_s=NOW)
     world = SimpleNamespace(
+        clock=SYSTEM_CLOCK,
         state=SimpleNamespace(runs={}, reasons={}),
         lease=SimpleNamespace(fence_on=lambda _: 1, holder="h"),
         agents=SimpleNamespace(

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -21,6 +20,7 @@ from gridctl.model.health.findings import Decision, Verdict
 from gridctl.model.records import parse
 from gridctl.model.runs import Incident
 from support.samples.runbook_world import fleet, node, plan_for, rank, status
+from support.set_clock import SetClock
 
 
 class Clock:
@@ -28,6 +28,7 @@ class Clock:
 
     def __init__(self) -> None:
         self.wall_s, self.monotonic_s = 1_000_000.0, 50.0
+        self.port = SetClock(unix_s=lambda: self.wall_s, monotonic_s=lambda: self.monotonic_s)
 
     def pass_(self, seconds: float) -> None:
         self.wall_s += seconds
@@ -35,11 +36,8 @@ class Clock:
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
-    fake = SimpleNamespace(time=lambda: made.wall_s, monotonic=lambda: made.monotonic_s)
-    monkeypatch.setattr(monitor, "time", fake)
-    return made
+def clock() -> Clock:
+    return Clock()
 
 
 @pytest.mark.parametrize("set_by_s", [3600.0, -3600.0])
@@ -48,7 +46,7 @@ def test_setting_the_clock_neither_causes_nor_hides_a_silent_node(
 ) -> None:
     async def propose(*_: object) -> None: ...
 
-    ledger = JournalState(Home.at(tmp_path), "ann-1")
+    ledger = JournalState(Home.at(tmp_path), "ann-1", clock=clock.port)
     watching = monitor.IncidentMonitor(ledger, StepLog(), propose)
 
     def beats(count: int) -> None:
@@ -79,7 +77,7 @@ def test_setting_the_clock_neither_causes_nor_hides_a_silent_node(
 )
 def test_a_refused_swap_is_tried_again_a_few_times(tmp_path, clock, monkeypatch, meanwhile, tries) -> None:
     monkeypatch.setattr(monitor, "SWAP_RETRIES_S", (0.001,) * 3)
-    state = JournalState(Home.at(tmp_path), "ann-1")
+    state = JournalState(Home.at(tmp_path), "ann-1", clock=clock.port)
     proposals = []
 
     async def propose(incident: Incident, decision: Decision) -> bool:
@@ -110,7 +108,7 @@ def test_busy_gpus_without_steps_are_a_hang_only_while_the_job_runs_and_shows_no
 ) -> None:
     async def propose(*_: object) -> None: ...
 
-    ledger = JournalState(Home.at(tmp_path), "ann-1")
+    ledger = JournalState(Home.at(tmp_path), "ann-1", clock=clock.port)
     watching = monitor.IncidentMonitor(ledger, StepLog(), propose)
     watching.is_alive = lambda _: is_alive
     seen = 0

@@ -52,6 +52,7 @@ class FakeController:
         self.role = Role()
         self.assessor: Any = SimpleNamespace(choice_for=self._weigh)
         self.state = JournalState(Home.at(folder), "ann-1")
+        self.clock = self.state.clock
         self._journal = Home.at(folder).journal
         if not self.state.incidents.all():
             self.state.write(parse("incident", OPENED))

@@ -31,7 +31,12 @@ class Site(Night):
         super().__init__(JournalState(home, "test"))
         nodes = {"n1": SimpleNamespace(skew_s=0.0, status=None)}
         self.fleet = SimpleNamespace(
-            state=self.state, nodes=nodes, policy=Policy(), home=SimpleNamespace(job=None), read_only=False
+            clock=self.state.clock,
+            state=self.state,
+            nodes=nodes,
+            policy=Policy(),
+            home=SimpleNamespace(job=None),
+            read_only=False,
         )
 
     def tick(self, *, epoch: int = 1, **protection) -> None:

@@ -1,10 +1,8 @@
 """Risk assessment in the controller: from journal, monitor and polls to an incident's recommendation."""
 
 import asyncio
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -17,7 +15,6 @@ from gridctl.cli.commands.incidents import _page as incident_page
 from gridctl.cli.commands.risk import NODES
 from gridctl.cli.commands.risk import _page as risk_page
 from gridctl.control.fleet.polling.step_cache import StepLog
-from gridctl.control.incidents import risk as assessor_module
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.errors import Refused
@@ -33,6 +30,7 @@ from support.samples.findings import BASE, finding
 from support.samples.reset_plans import plan as reset_plan
 from support.samples.runbook_world import JOB, NOW, fleet, plan_for, rank, spare
 from support.samples.runbook_world import report as session_report
+from support.set_clock import SetClock
 
 ONE_GPU = {"gpus": 1, "ranks": [rank(1, gpus=[0])]}
 
@@ -47,6 +45,7 @@ class FakeController:
         self._loop = asyncio.new_event_loop()
         self.home = Home.at(folder)
         self.state = JournalState(self.home, "ann-1")
+        self.clock = SetClock(unix_s=lambda: NOW + 60)
         self.monitor = IncidentMonitor(self.state, StepLog(), propose)
         self.policy, self.read_only = Policy(), ""
         self.nodes = nodes
@@ -71,8 +70,7 @@ class FakeController:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeController]:
-    monkeypatch.setattr(assessor_module, "time", SimpleNamespace(time=lambda: NOW + 60))
+def world(tmp_path: Path) -> Iterator[FakeController]:
     made = FakeController(tmp_path, fleet(n2=ONE_GPU, n4={"gpus": 1, "spares": [spare(gpus=[0])]}))
     yield made
     made.close()
@@ -147,10 +145,8 @@ def test_automatic_action_requires_auto_and_respects_the_caps(world: FakeControl
 
 
 @pytest.mark.usefixtures("_failed")
-def test_a_reset_does_not_count_against_the_caps(
-    world: FakeController, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(assessor_module, "time", time)  # that of the journal's records
+def test_a_reset_does_not_count_against_the_caps(world: FakeController) -> None:
+    world.clock = world.state.clock  # that of the journal's records
     (incident,) = world.state.incidents.all()
     world.policy = Policy(auto=True)
     made = reset_plan("gpu:1", waiver="it burns")

@@ -152,6 +152,7 @@ def tripped(tmp_path: Path) -> Iterator[Any]:
     made: Any = SimpleNamespace(
         state=JournalState(Home.at(tmp_path), "a"), policy=ALL, read_only="", config_error="", **checks
     )
+    made.clock = made.state.clock
     made.files = made.checks = made
     journal_rollout(made)
     made.state.write(parse("plan", {"plan": msgspec.to_builtins(PLAN)}))

@@ -7,14 +7,13 @@ from contextlib import asynccontextmanager
 from datetime import UTC
 from functools import wraps
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.polling.step_cache import StepLog
-from gridctl.control.incidents import monitor, notifier
+from gridctl.control.incidents import monitor
 from gridctl.control.incidents.actions import apply_action
 from gridctl.history import History
 from gridctl.history.report import markdown
@@ -30,6 +29,7 @@ from gridctl.model.runs import Incident, IncidentAction
 from gridctl.tui.views.incident import incident_lines
 from support.samples.runbook_world import node, rank, status
 from support.services.notices import NotifierHarness, Web, config, served
+from support.set_clock import SetClock
 
 NOW = 1_800_000_000.0
 LOST = "NVRM: Xid (PCI:0000:8a:00): 79, pid=7, name=train, GPU has fallen off the bus."
@@ -39,17 +39,15 @@ HEAT, BRAKE = 0x60, 0x80
 class Site:
     """A controller's monitor, journal and notifier over racks of eight nodes, n0 to n79, on a set clock."""
 
-    def __init__(self, home: Path, web: Web, patch: pytest.MonkeyPatch, routes: str) -> None:
+    def __init__(self, home: Path, web: Web, routes: str) -> None:
         self.now_s, self.web, self.moved = NOW, web, list[tuple[str, str]]()
-        clock = SimpleNamespace(time=lambda: self.now_s, monotonic=lambda: self.now_s)
-        patch.setattr(monitor, "time", clock)
-        patch.setattr(notifier, "time", clock)
+        self._clock = SetClock(unix_s=lambda: self.now_s, monotonic_s=lambda: self.now_s)
         self._home, self._config = home, routes + config(f'kind = "webhook"\nurl = "{web.url}"')
         self._records: list[StreamRecord] = []
         self._start()
 
     def _start(self) -> None:
-        self.harness = NotifierHarness(self._home, self._config)
+        self.harness = NotifierHarness(self._home, self._config, self._clock)
         self.state = self.harness.state
         self.harness.nodes = {
             f"n{i}": node(status(f"n{i}", rack=f"r{i // 8}", ranks=[rank(i, world_size=80)]))
@@ -112,11 +110,11 @@ Open = Callable[..., Any]
 
 
 @pytest.fixture
-def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
+def opened(tmp_path: Path) -> Open:
     @asynccontextmanager
     async def site(routes: str = "") -> AsyncIterator[Site]:
         async with served() as web:
-            made = Site(tmp_path, web, monkeypatch, routes)
+            made = Site(tmp_path, web, routes)
             try:
                 yield made
             finally:

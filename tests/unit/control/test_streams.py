@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.wire import StreamRecord
 from gridagent.wire.batches import Packer, Unpacked, Unpacker
 from gridctl.config.files import FleetNode
@@ -218,7 +219,7 @@ def work_for(duration_s: float) -> None:
 
 def test_the_backlog_knows_how_long_its_oldest_work_has_waited_and_events_go_before_it() -> None:
     async def main() -> list[str]:
-        backlog, done = Backlog(), []
+        backlog, done = Backlog(SYSTEM_CLOCK), []
 
         def routine(name: str) -> None:
             work_for(SLICE_S)

@@ -28,6 +28,7 @@ from gridctl.model.records import parse
 from gridctl.model.security.tenants import KINDS, REHEARSAL, UNKNOWN, Tenant, TenantRequest, Tenants
 from gridctl.ports.kubernetes.shapes import pod_of
 from support.samples.runbook_world import fleet, node, plan_for, rank, spare, status
+from support.set_clock import SetClock
 
 ROOT, ALICE, BOB, EVE = (
     Owner(uid, uid, user=name) for uid, name in enumerate(("root", "alice", "bob", "eve"))
@@ -242,6 +243,6 @@ def test_slurm_is_asked_at_once_about_a_new_job_and_only_now_and_then_about_an_u
 
     module = "gridctl.control.fleet.tenants.tenancy"
     monkeypatch.setattr(f"{module}.Slurm", lambda _: SimpleNamespace(jobs=jobs))
-    monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    poll.clock = SetClock(monotonic_s=lambda: clock.now_s)
     tenancy._slurm = object
     asyncio.run(story())
