@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from gridagent.common.clock import SYSTEM_CLOCK
 from gridagent.wire import StreamRecord
 from gridctl.control.incidents.monitor import JobCache
 from gridctl.control.runs.placement import node_places
@@ -62,6 +63,7 @@ def test_the_place_of_a_node(seed: int) -> None:
     config = SimpleNamespace(switch=[Switch(name="s", nodes="n[0-4]")], zone=[Zone(name="z", capacity_w=9e3)])
     state = SimpleNamespace(maintenance=SimpleNamespace(cases={}))
     fleet = SimpleNamespace(
+        clock=SYSTEM_CLOCK,
         nodes=nodes,
         devices=devices,
         config=config,

@@ -4,12 +4,10 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from gridctl.control.api.limited.tenant_view import TenantView
-from gridctl.control.incidents import notifier
 from gridctl.control.incidents.digests import gather
 from gridctl.journal.state import close_incident
 from gridctl.model.display.digest import DigestPolicy
@@ -20,6 +18,7 @@ from gridctl.model.security.tenants import Tenant, Tenants
 from gridctl.notify.digest import lines
 from support.services.nights import FIRST_FAILURE, Night
 from support.services.notices import NotifierHarness, Web, served
+from support.set_clock import SetClock
 
 TWO_ROUTES = """
 route = [{name = "severe", receivers = ["page"]},
@@ -42,6 +41,7 @@ class Site:
 
     def _start(self) -> None:
         self.fleet = NotifierHarness(self.home, self.config)
+        self.fleet.clock = SetClock(unix_s=lambda: time.time() + self.ahead_s)  # but not the journal's
         self.fleet.tenancy.tenants = Tenants([Tenant(name="acme"), Tenant(name="zeta", nodes="old")])
         self.fleet.nodes = {"n2": Node(name="n2", url="")}
         self.night = Night(self.fleet.state)
@@ -70,14 +70,11 @@ class Site:
 
 
 @pytest.fixture
-def play(tmp_path, monkeypatch):
+def play(tmp_path):
     def run(story: Callable[[Site], Awaitable[None]], routes: str = TWO_ROUTES) -> None:
         async def main() -> None:
             async with served() as web:
                 site = Site(tmp_path, web, routes)
-                monkeypatch.setattr(
-                    notifier, "time", SimpleNamespace(time=lambda: time.time() + site.ahead_s)
-                )
                 try:
                     await story(site)
                 finally:
