@@ -1,6 +1,7 @@
 """A node's agent, with the real table of sessions, lease and dispatcher; and the connections to it."""
 
 import asyncio
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,14 +14,24 @@ from gridagent.common.local.framing import Unframer
 from gridagent.errors import OpFailed, Refused
 from gridagent.node.api import BODY_BYTES_MAX
 from gridagent.node.checkpoint import keys
-from gridagent.node.ops import runners
+from gridagent.node.ops import runners, snapshots
 from gridagent.node.ops.cordon import Cordon, Cordons, Uncordon
 from gridagent.node.ops.dispatcher import Dispatcher
+from gridagent.node.ops.fence import KillRank
 from gridagent.node.ops.freeze import Freezes
-from gridagent.node.ops.handover import RELAYED, Handovers, Relay, affected_jobs
+from gridagent.node.ops.handover import (
+    RELAYED,
+    Handovers,
+    Relay,
+    RetireSpare,
+    SpecialiseSpare,
+    affected_jobs,
+    target_session,
+)
 from gridagent.node.ops.lease import Lease
 from gridagent.node.ops.oplog import OpLog
 from gridagent.node.sessions.server import Sessions
+from gridagent.runner.spec import Launches
 from gridagent.wire.batches import STATUS_S, Unpacked
 from gridctl import __version__
 from gridctl.ports.agents import CONNECT_S, READ_S, AgentRefused, AgentTimeout, AgentUnreachable
@@ -29,6 +40,7 @@ from support.simulation.machine import AGENT, Machine
 
 _START_S = 1.0
 _ROUND_TRIP_S = 0.001
+_FETCH_S = 0.2
 #: TCP sends an answer again until its link is back, at ever longer intervals.
 _RETRANSMIT_S = 10.0
 _OFFER = keys.public_key_hex(X25519PrivateKey.from_private_bytes(bytes(32)))
@@ -79,21 +91,19 @@ class Agent:
         self.loop = Loop()
         self.calls: set[asyncio.Future] = set()
         self._beats = 0
-        launches = SimpleNamespace(take=lambda *_: None, get=lambda *_: None, forget=lambda _: None)
-        self.sessions = Sessions(
-            home / "socket",
-            self.spool,
-            launches,
-            None,
-            successor=bool(before),
-            accounts=_NoAccounts(),
-            clock=CLOCK,
-        )
+        (home / "launch").mkdir(exist_ok=True)
+        launches = Launches(home / "launch")
+        self.sessions = Sessions(home / "socket", self.spool, launches, None, successor=bool(before), accounts=_NoAccounts(), clock=CLOCK)
         self._lease = Lease(home / "lease", CLOCK.monotonic_s, CLOCK.unix_s)
         self._cordons = Cordons(home / "cordon")
         log = OpLog(home / "ops", CLOCK)
+        handovers = Handovers(log, machine.name)
         effects = {
-            **dict.fromkeys(RELAYED, Relay(self.sessions, Handovers(log, machine.name))),
+            **dict.fromkeys(RELAYED, Relay(self.sessions, handovers)),
+            "handover.specialise": SpecialiseSpare(self.sessions, handovers, launches, self._cordons),
+            "handover.retire": RetireSpare(self.sessions, handovers),
+            "rank.kill": _KillRank(self.sessions),
+            **dict.fromkeys((*snapshots.KINDS, "snapshot.offer"), _Snapshots(machine, machines)),
             **dict.fromkeys(runners.KINDS, runners.ToRunner(self.sessions)),
             **dict.fromkeys((f"checkpoint.{verb}" for verb in ("offer", "expect", "load", "drop")), self),
             "node.cordon": Cordon(self._cordons),
@@ -147,6 +157,8 @@ class Agent:
             cert_not_after_unix_s=2e9,
             ranks=self.sessions.ranks(),
             runners=self.sessions.runners(),
+            spares=self.sessions.spares(),
+            series=sorted({one.series for one in self.machine.snapshots}),
             complete=self.sessions.complete,
             shared_store="/shared",
             stream_seq=len(self.spool.records),
@@ -164,7 +176,9 @@ class Agent:
             case ["checkpoints", where]:
                 return self._store.holdings(self.machine.name) if where == "shared" else wire.Holdings()
             case ["launch"]:
-                return wire.LaunchSpec(params["job"], params["rank"], 1, ["python", "train.py"], "/")
+                return wire.LaunchSpec(
+                    params["job"], params["rank"], self._store.script.world_size, ["python", "train.py"], "/"
+                )
             case ["probe"]:
                 is_reached = self.machine.reaches(self._machines[params["node"]], AGENT)
                 await asyncio.sleep(_ROUND_TRIP_S if is_reached else 1.0)
@@ -191,6 +205,38 @@ class Agent:
             )
             return await asyncio.gather(*loads)
         return _OFFER if request.kind == "checkpoint.offer" else None
+
+
+class _KillRank(KillRank):
+    async def run(self, request: wire.OpRequest):
+        target_session(request, self._sessions).writer.process.send_signal(signal.SIGKILL)
+        return {}
+
+
+class _Snapshots:
+    """The operations on the snapshots in one machine's memory. They are not encrypted."""
+
+    def __init__(self, machine: Machine, machines: dict[str, Machine]) -> None:
+        self._machine = machine
+        self._machines = machines
+
+    def check(self, _request: wire.OpRequest) -> None:
+        """All are valid."""
+
+    async def run(self, request: wire.OpRequest):
+        kept = self._machine.snapshots
+        if request.kind == "snapshot.list":
+            return [wire.plain(one) for one in kept if one.series == request.args["series"]]
+        if request.kind == "snapshot.free":
+            kept[:] = [one for one in kept if one.series != request.args["series"]]
+        if request.kind == "snapshot.fetch":
+            snapshot = msgspec.convert(request.args["snapshot"], wire.Snapshot)
+            reader = self._machines[request.args["node"]]
+            await asyncio.sleep(_FETCH_S)
+            if snapshot not in kept or not self._machine.reaches(reader, AGENT):
+                raise OpFailed(f"cannot send {snapshot.name} to {reader.name}")
+            reader.fetched.append(snapshot)
+        return {}
 
 
 def _finish(future: asyncio.Future, outcome) -> None:
@@ -324,8 +370,10 @@ class Link:
         sessions._handle_message(self._session, message)
         return True
 
-    def request(self, *_):
-        raise LinkError("a simulated agent parks no spare")
+    def request(self, kind: str, *_):
+        if kind != "node" or not self.connected.is_set():
+            raise LinkError(f"the agent does not answer {kind}")
+        return {"cordoned": self._agent.status().cordoned}
 
     def wait_for_commands(self, timeout_s: float) -> None:
         for thread in self._commands:

@@ -20,7 +20,7 @@ from support.simulation.faults import PREEMPT, Episode
 from support.simulation.job import Job
 from support.simulation.keeping import FOLDER, NODE
 from support.simulation.machine import LOG, Machine
-from support.simulation.script import SESSION
+from support.simulation.script import FIRST
 
 #: After its last fault, a job trains or has ended within this time, besides its script's start and pauses.
 SETTLE_S = 300.0
@@ -122,7 +122,7 @@ def healthy_job_is_left_alone(job: Job, episodes: list[Episode]) -> Iterator[str
 def last_rank_is_left_alone(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """Once the other ranks have finished, nothing that happens to their nodes concerns rank 0."""
     training = job.world.training
-    first = [rank for rank in training.ranks if not rank.attempt]
+    first = [rank for rank in training.ranks if rank.attempt == FIRST]
     if not training.script.export_s or not episodes or job.keeper != FOLDER:
         return
     (last,) = (rank for rank in first if not rank.rank)
@@ -200,7 +200,7 @@ def _right_statuses(job: Job, episodes: list[Episode], ended_s: float) -> set[in
     is_preempted = any(one.name == PREEMPT for one in episodes)  # a job in a pause saves only after that
     allowed = {EXIT_REQUEUE} if lacks_node or is_preempted or recent & {*_DISABLING} else set()
     saved_s = max((t_s for t_s, _ in training.writes if t_s < stepped_s - 10), default=0.0)
-    if training.script.keeps_one_file and training.script.kind != SESSION:
+    if training.script.keeps_one_file and not training.script.has_session:
         saved_s = 0.0  # a rewritten file is no progress
     failures = [rank for rank in training.ranks if rank.ended_s > saved_s and (rank.fate or rank.was_struck)]
     has_timed_out = any(rank.has_timed_out for rank in training.ranks if rank.ended_s > stepped_s)
@@ -287,11 +287,11 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
     digest = digests.gather(reader.fleet, 0.0, CLOCK.unix_s(), CLOCK.unix_s())
     stepped = [(t_s + EPOCH_UNIX_S, attempt) for t_s, attempt, _ in training.stepped]
     recovered = [fault for fault in digest.faults if fault.outcome == RECOVERED]
-    trained = {attempt for _, attempt in stepped if attempt}
+    trained = {attempt for _, attempt in stepped if attempt != FIRST}
     exported = {rank.attempt for rank in training.ranks if rank.place == "export"}  # no step was left
     for fault in recovered:
         before = [attempt for t_unix_s, attempt in stepped if t_unix_s <= fault.t_unix_s]
-        if max(trained | exported, default=0) <= max(before, default=0):
+        if max(trained | exported, default=FIRST) <= max(before, default=FIRST):
             yield f"the digest says that {fault.incident} is recovered, but no later attempt has trained"
     if training.script.last_status and recovered:
         yield "the digest says that a script which always fails was recovered"
@@ -388,7 +388,7 @@ def resumed_job_has_all_ranks(job: Job, episodes: list[Episode]) -> Iterator[str
         t_s = record.t_unix_s - EPOCH_UNIX_S
         recent = {one.name for one in episodes if one.began_s < t_s < one.ended_s + _LEARN_S}
         ranks = [rank for rank in job.world.training.ranks if rank.began_s < t_s]
-        attempt = max((rank.attempt for rank in ranks), default=0)
+        attempt = max((rank.attempt for rank in ranks), default=FIRST)
         dead = [r for r in ranks if r.attempt == attempt and r.was_struck and r.ended_s < t_s - _TELL_S]
         if dead and recent <= {*_OF_RANKS, "evict_node"} and dead[0].process.status:
             yield f"the journal says at {t_s:.0f} s that the job runs again, but rank {dead[0].rank} is dead"

@@ -18,7 +18,7 @@ from support.simulation import keeping, seams
 from support.simulation.clock import CLOCK, Process
 from support.simulation.keeping import BUCKET, FOLDER, NODE
 from support.simulation.machine import LOG, Machine, Volume
-from support.simulation.script import SESSION, Script, Training
+from support.simulation.script import LIVE, SESSION, Script, Training
 
 #: The default of `gridctl launch`.
 _SECRET = "known to all nodes"
@@ -108,8 +108,7 @@ class Job:
     def _launch(self, machine: Machine) -> int:
         """Do what `gridctl launch` does once it has read its command line."""
         script = self.world.training.script
-        has_session = script.kind == SESSION
-        framework = SESSION_FRAMEWORK if has_session else ""
+        framework = SESSION_FRAMEWORK if script.has_session else ""
         words = ["python", "train.py"]
         group = "group" if self.nodes + self.spares > 1 else ""
         launch = Launch(
@@ -125,7 +124,7 @@ class Job:
             master_addr="",
             master_port=0,
             notify="",
-            protect=CHECKPOINT if has_session else RESTART,
+            protect={SESSION: CHECKPOINT, LIVE: LIVE}.get(script.kind, RESTART),
         )
         shape = self.nodes, self.spares, launch.ranks_per_node
         address = {"host": machine.name, "address": machine.name, "port": 1}

@@ -25,6 +25,8 @@ class Machine:
         self.cuts: list[str] = []  #: what its link does not carry now; once for each fault
         self.delay_s = IDLE_DELAY_S  #: the longest wait for a core
         self.mount = Mount(volume)
+        self.snapshots = []  #: in its memory
+        self.fetched = []  #: those that a recovery has brought here
         self.agent = None
         self.launcher = None
 

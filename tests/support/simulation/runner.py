@@ -20,11 +20,11 @@ from gridagent.runner.worker import Worker
 from gridagent.wire.runner import STATE_PIPE, Awaited, Rendezvous, RunnerStatus, Stack
 from support.simulation.agent import Link
 from support.simulation.clock import CLOCK
+from support.simulation.live import LiveRank, Spare
 from support.simulation.machine import LOG, RUNNERS, own_mount
-from support.simulation.script import SOCKETS, Rank, Training
+from support.simulation.script import HOLD_S, LIVE, SOCKETS, Rank, Training
 
-#: The product's default.
-HOLD_S = 600.0
+_PARK = ["park"]
 _ANSWER_S = 2.0
 _PORTS = itertools.count(2000)
 
@@ -54,7 +54,7 @@ def run_runner(command: list[str], world) -> int:
     parts = Parts(
         runner_id=CLOCK.random.randbytes(8).hex(),
         host=host,
-        command=_UserCommand(environ),
+        command=_UserCommand(environ, world.training.script),
         connect=lambda hello: Link("", hello),
         state_pipe=_StatePipe(int(environ.pop(STATE_PIPE))),
         network=_Network(world.listeners),
@@ -112,10 +112,16 @@ class _UserCommand:
     argv = roots = ()
     wrapper = None
     program = ""
-    has_torch = bool
 
-    def __init__(self, environ) -> None:
+    def __init__(self, environ, script) -> None:
         self._environ = environ
+        self._script = script
+
+    def has_torch(self) -> bool:
+        return self._script.kind != SOCKETS
+
+    def prepare_spare(self, **_):
+        return _PARK, dict(self._environ)
 
     def prepare_rank(self, _job, _world_size, *, resume: bool, more=()):
         return [], {**self._environ, "GRIDAGENT_RESUME": "1" if resume else ""}
@@ -162,10 +168,12 @@ class _Children:
         self.ranks: dict[int, Rank] = {}  #: by pid
         self._training = training
 
-    def start(self, _command, environ, **_) -> "_Child":
-        rank = Rank(self._training, CLOCK.process.machine, environ)
+    def start(self, command, environ, **_) -> "_Child":
+        of_script = LiveRank if self._training.script.kind == LIVE else Rank
+        kind = Spare if command == _PARK else of_script
+        rank = kind(self._training, CLOCK.process.machine, environ)
         self.ranks[rank.process.pid] = rank
-        LOG.note(f"starts rank {rank.rank} of attempt {rank.attempt}")
+        LOG.note("parks a spare" if kind is Spare else f"starts rank {rank.rank} of attempt {rank.attempt}")
         return _Child(rank, self._training.script)
 
     def forget(self, child: "_Child") -> str:

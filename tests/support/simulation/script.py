@@ -4,13 +4,13 @@ import os
 import signal
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.local.agent_link import LinkError
-from gridagent.common.local.environment import hold_s
 from gridagent.job.status import EXIT_REQUEUE
 from gridagent.node.checkpoint import keys
 from gridagent.runner.reports import RankReport
@@ -19,8 +19,12 @@ from support.simulation.agent import Link
 from support.simulation.clock import CLOCK, Event, Process
 from support.simulation.machine import LOG, RANKS, Machine
 
-#: A loop with torch's collectives; one with sockets of its own; one whose `Session` takes our checkpoints.
-PLAIN, SOCKETS, SESSION = "plain", "sockets", "session"
+PLAIN = "plain"  #: a loop with torch's collectives
+SOCKETS = "sockets"  #: one with sockets of its own
+SESSION = "session"  #: one whose `Session` takes our checkpoints
+LIVE = "live"  #: one whose `Session` also takes snapshots, and whose dead ranks are replaced
+#: How long a rank or a runner waits for a recovery: the product's default.
+HOLD_S = 600.0
 _LOST_PEER = "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1"
 _TIMED_OUT = "RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:81] Timed out waiting 1000ms for recv"
 _MEETING_S = 600.0
@@ -46,9 +50,30 @@ class Script:
     last_status: int = 0  #: after its last save
     export_s: float = 0.0  #: for which rank 0 works on alone after the last step
 
+    @property
+    def has_session(self) -> bool:
+        return self.kind in (SESSION, LIVE)
+
+
+class Attempt(NamedTuple):
+    """One set of processes that train together. A restart or a live recovery begins the next."""
+
+    restarts: int = 0
+    generation: int = 0  #: the live recoveries since the last restart
+
+    def __str__(self) -> str:
+        return f"{self.restarts}.{self.generation}"
+
+
+FIRST = Attempt()
+
 
 class Failed(Exception):
     """The script raises an error."""
+
+
+class PeerFailed(Failed):
+    """A collective raises one."""
 
 
 class Group:
@@ -70,16 +95,17 @@ class Training:
         self.folder = folder
         self.ranks: list[Rank] = []
         self.groups: dict[tuple[str, str], Group] = {}
+        self.handovers = {}  #: by id
         self.saved_step = 0
         self.shards: list[wire.Shard] = []
         self.written: list[tuple[float, wire.Shard]] = []  #: also those that were removed since
-        self.stepped: list[tuple[float, int, int]] = []  #: time, attempt and step, of rank 0
-        self.writes: list[tuple[float, int]] = []  #: time and attempt of each write to a checkpoint
+        self.stepped: list[tuple[float, Attempt, int]] = []  #: time, attempt and step, of rank 0
+        self.writes: list[tuple[float, Attempt]] = []  #: time and attempt of each write to a checkpoint
         self.has_finished = False
         self.suspended_s = 0.0  #: when a runner last stopped or continued its rank
 
     def living(self) -> list["Rank"]:
-        return [rank for rank in self.ranks if rank.process.status is None]
+        return [rank for rank in self.ranks if rank.process.status is None and not rank.is_past]
 
     def wake(self) -> None:
         """Have all ranks look again whether they reach each other."""
@@ -101,9 +127,10 @@ class Rank:
         self.training = training
         self._script = training.script
         self.machine = machine
-        self.rank = int(environ["RANK"])
-        self.attempt = int(environ["GRIDAGENT_ATTEMPT"])
-        self._group = training.groups.setdefault((environ["MASTER_ADDR"], environ["MASTER_PORT"]), Group())
+        self.attempt = FIRST
+        self.group = Group()
+        self.is_past = False  #: this is a record of a process that has gone on to a later generation
+        self.has_left_group = False
         self.began_s = CLOCK.now_s
         self.ended_s = float("inf")
         self.changed = Event()
@@ -124,9 +151,16 @@ class Rank:
         self._busy_since_s: float | None = None
         self._is_told_to_end = False
         self._session: Session | None = None
-        self.process = Process(f"rank {self.rank}", machine, self._main, environ)
-        self.process.on_exit += [self._note_end, self._group.wake]
-        training.ranks.append(self)
+        self.process = Process("rank", machine, self._main, environ)
+        self.process.on_exit += [self._note_end]
+        self._take_place(environ)
+
+    def _take_place(self, environ) -> None:
+        self.rank = int(environ["RANK"])
+        self.attempt = Attempt(int(environ["GRIDAGENT_ATTEMPT"]))
+        address = environ["MASTER_ADDR"], environ["MASTER_PORT"]
+        self.group = self.training.groups.setdefault(address, self.group)
+        self.training.ranks.append(self)
 
     @property
     def cpu_s(self) -> float:
@@ -135,6 +169,7 @@ class Rank:
     def _note_end(self) -> None:
         self.ended_s = CLOCK.now_s
         LOG.note(f"rank {self.rank} of attempt {self.attempt} ends with {self.process.status}")
+        self.group.wake()
 
     def _main(self) -> int:
         try:
@@ -148,19 +183,26 @@ class Rank:
     def _train(self) -> int:
         script = self._script
         self.compute(script.start_s * CLOCK.random.uniform(0.8, 1.2))
-        if self.rank in self._group.ranks:
+        if self.rank in self.group.ranks:
             raise Failed("DistStoreError: this rank has joined already")
-        self._group.ranks[self.rank] = self
+        self.group.ranks[self.rank] = self
         self.meet(_MEETING_S)
         if script.handles_sigterm:
             self.process.handlers[signal.SIGTERM] = self._on_sigterm
-        if script.kind == SESSION:
-            self._session = Session(self, self.training)
+        if script.has_session:
+            self._session = self._make_session()
             if not self._session.begin():
                 return EXIT_REQUEUE
         elif script.resumes:
             self.machine.mount.read()
             self.step = self.training.saved_step
+        return self._train_on()
+
+    def _make_session(self) -> "Session":
+        return Session(self, self.training)
+
+    def _train_on(self) -> int:
+        script = self._script
         while self.step < script.steps:
             self._step()
             if self._is_told_to_end:
@@ -190,6 +232,8 @@ class Rank:
             length_s, is_busy = script.pauses[self.step]
             (self.compute if is_busy else CLOCK.sleep)(length_s)
         self.meet(script.timeout_s)
+        if any(abs(other.step - self.step) > 1 for other in self.group.ranks.values()):
+            CLOCK.errors.append(f"the ranks of attempt {self.attempt} have begun at different steps")
         self.step += 1
         self.printed_bytes += 20
         if self.rank == 0:
@@ -219,25 +263,26 @@ class Rank:
         self.in_collective = True
         self.entered_s = CLOCK.now_s
         self.place = "all_reduce"
-        self._group.wake()
+        self.group.wake()
         until_s = CLOCK.now_s + timeout_s if timeout_s else None
         while not self._has_met():
             self.changed.clear()
             if until_s and CLOCK.now_s >= until_s:
                 self.has_timed_out = True
                 self.was_held_up = self.training.suspended_s > self.entered_s
-                raise Failed(_TIMED_OUT)
+                raise PeerFailed(_TIMED_OUT)
             self.changed.wait(until_s and until_s - CLOCK.now_s)
         self.in_collective = False
 
     def _has_met(self) -> bool:
-        ranks = self._group.ranks.values()
+        ranks = self.group.ranks.values()
         has_met = len(ranks) == self._script.world_size
         for other in ranks:
             has_come = other.collectives >= self.collectives and "deadlock" not in (self.fate, other.fate)
             is_cut = RANKS in (*self.machine.cuts, *other.machine.cuts) and other.machine is not self.machine
-            if not has_come and other.process.status is not None and not (is_cut or other.machine.is_silent):
-                raise Failed(_LOST_PEER)
+            is_gone = other.process.status is not None or other.has_left_group
+            if self.has_left_group or (is_gone and not (has_come or is_cut or other.machine.is_silent)):
+                raise PeerFailed(_LOST_PEER)
             has_met = has_met and has_come and not is_cut
         return has_met
 
@@ -269,7 +314,7 @@ class Session:
     """What a `Session` at the level `checkpoint` says to its agent, and how it follows a restore."""
 
     def __init__(self, rank: Rank, training: Training) -> None:
-        self._rank = rank
+        self.rank = rank
         self._training = training
         self._id = f"s{rank.process.pid}"
         self._epoch = 0
@@ -283,28 +328,31 @@ class Session:
         self._link.handlers = {command.__name__: command for command in commands}
 
     def _hello(self) -> wire.Hello:
-        rank = self._rank
+        rank = self.rank
         place = "train", rank.rank, self._training.script.world_size, self._epoch, rank.step
         return wire.Hello("rank", self._id, rank.process.pid, *place, protection=self._protection)
 
     def _tell(self, **changes) -> None:
         self._protection = replace(self._protection, **changes)
-        self._rank.report = RankReport([self._rank.rank], self._epoch, session=self._id)
+        self.rank.report = self._report()
         self._link.send(self._hello())
+
+    def _report(self) -> RankReport:
+        return RankReport([self.rank.rank], self._epoch, session=self._id)
 
     def begin(self) -> bool:
         """Wait for a checkpoint if the runner says so. Returns False if none has come in time."""
         self._tell()
         self._link.start()
-        self._rank.place = "wait_for_checkpoint"
+        self.rank.place = "wait_for_checkpoint"
         while self._protection.resuming:
-            if not self._commanded.wait(hold_s()):
+            if not self._commanded.wait(HOLD_S):
                 return False
             self._commanded.clear()
         return True
 
     def end_step(self, *, saves: bool) -> None:
-        rank = self._rank
+        rank = self.rank
         script = self._training.script
         entry = wire.StepEntry(rank.step, CLOCK.unix_s(), script.step_s, 1.0)
         self._link.send(wire.Progress("train", rank.rank, self._epoch, [entry]))
@@ -317,7 +365,7 @@ class Session:
             self._tell(saving=replace(saving, step=rank.step))
 
     def end(self) -> None:
-        self._link.close(wire.Farewell("finished", self._rank.step, self._epoch))
+        self._link.close(wire.Farewell("finished", self.rank.step, self._epoch))
 
     # The agent's commands.
 
@@ -331,7 +379,7 @@ class Session:
 
     def load(self, args):
         self._check_waits()
-        self._rank.place = "load"
+        self.rank.place = "load"
         CLOCK.sleep(_LOAD_S)
         self._loaded = next(
             (one for one in self._training.shards if one.checkpoint == args["checkpoint"]), None
@@ -343,7 +391,7 @@ class Session:
     def probe(self, _args):
         self._check_waits()
         try:
-            self._rank.meet(self._training.script.timeout_s)
+            self.rank.meet(self._training.script.timeout_s)
         except Failed as error:
             raise LinkError(str(error)) from error
         return "1.0"
@@ -351,12 +399,12 @@ class Session:
     def resume(self, args):
         self._check_waits()
         order = msgspec.convert(args, wire.Resume)
-        self._rank.step = self._loaded.step
+        self.rank.step = self._loaded.step
         self._epoch = order.epoch
         self._tell(resuming=False, saving=wire.Saving(order.order))
 
     def requeue(self, _args):
-        self._rank.process.exit(EXIT_REQUEUE)
+        self.rank.process.exit(EXIT_REQUEUE)
 
     def _check_waits(self) -> None:
         if not self._protection.resuming:

@@ -9,7 +9,7 @@ from support.simulation.clock import CLOCK
 from support.simulation.faults import HARMFUL, HARMLESS, PREEMPT, Faults
 from support.simulation.job import Job
 from support.simulation.machine import LOG, Machine
-from support.simulation.script import PLAIN, SESSION, SOCKETS, Script
+from support.simulation.script import LIVE, PLAIN, SESSION, SOCKETS, Script
 
 HOUR_S = 3600.0
 #: Faults begin within this share of a story, so that most jobs have settled at its end.
@@ -21,6 +21,8 @@ _FIRST_REPEATING = 1_000_000
 _FIRST_CONTINUED = 2_000_000
 #: From this seed on, the faults come after the last step, while rank 0 exports the model.
 _FIRST_EXPORTING = 3_000_000
+#: From this seed on, the job has the level `live`.
+_FIRST_LIVE = 4_000_000
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
 _EVALUATION = {80: (120.0, False)}
@@ -80,6 +82,10 @@ def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
                     CLOCK.sleep(chance.uniform(0, 25))
 
     spares = chance.choice((0, 1, 1))
+    if seed >= _FIRST_LIVE:
+        script.kind = LIVE
+        script.timeout_s = script.timeout_s or 1800.0
+        return Story(script, nodes, spares, strike, length_s)
     if seed >= _FIRST_EXPORTING:
         script.steps = max(3, int(60 / step_s))
         script.export_s = chance.uniform(30, 200)
@@ -365,6 +371,10 @@ def _nothing(_job: Job, _faults: Faults) -> None:
 
 #: Each of these has once harmed a job, or falsified its history.
 KNOWN = {
+    "live-kill": Story(_script(LIVE), 2, 0, _one("kill_rank"), 200),
+    "live-stop": Story(_script(LIVE), 2, 0, _one("stop_rank"), 300),
+    "live-node-lost": Story(_script(LIVE), 2, 1, _one("lose_follower", is_silent=True), 300),
+    "live-leader-lost": Story(_script(LIVE), 2, 1, _one("lose_leader", is_silent=False), 300),
     "outside-evaluation": Story(_script(pauses={100: (130.0, False)}), 1, 0, _nothing, 900),
     "agent-cut": Story(_script(SOCKETS), 2, 0, _cut_rank_0, 400),
     "agent-cut-with-spare": Story(_script(SOCKETS), 2, 1, _cut_rank_0, 400),
