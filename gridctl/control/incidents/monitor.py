@@ -16,7 +16,15 @@ from gridctl.control.fleet.polling.step_cache import StepLog
 from gridctl.detect.fleet.grouping import Grouper, Relation, new_incident, opens_incident, title
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.job.dead_ranks import EXIT, KINDS, OUTCOME_TOPICS, RANK_DIED, RANK_SILENT, StalledJobs
+from gridctl.detect.job.dead_ranks import (
+    EXIT,
+    KINDS,
+    OUTCOME_TOPICS,
+    RANK_DIED,
+    RANK_SILENT,
+    REPLACED,
+    StalledJobs,
+)
 from gridctl.detect.job.death_report import describe
 from gridctl.detect.job.hangs import HANG_RULE
 from gridctl.detect.job.rank_spikes import RankSpikes
@@ -372,6 +380,8 @@ class IncidentMonitor:
             if incident.reopened_by or (recovery and recovery.resumed and recovery.incident == incident.id):
                 continue
             fate = self._stalls.outcome(incident.job, incident.node)
+            if recovery and not recovery.gave_up and fate != REPLACED:
+                continue  # a restart ends the ranks and starts others, which is neither an end nor a step
             if fate and not unended.intersection(incident.runs) and not self.is_undecided(incident.job):
                 close_incident(self._state, incident.id, f"{incident.job}: {fate}", OUTCOME_TOPICS[fate])
 

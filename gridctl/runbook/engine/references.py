@@ -100,7 +100,8 @@ def resolve(
 
 def _started_as(launch: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
     """Derive another rank's launch from this one. Both are a `LaunchSpec` as a dict."""
-    env, rank, local_rank = launch["env"], other["rank"], other["local_rank"]
+    env = launch.get("env", {})  # the wire leaves an empty one out
+    rank, local_rank = other["rank"], other["local_rank"]
     own = {"RANK": rank, "ROLE_RANK": rank}
     by_slurm = env.get("SLURM_PROCID") == str(launch["rank"]) and "TORCHELASTIC_RUN_ID" not in env
     nodes = env.get("GROUP_WORLD_SIZE") or env.get("SLURM_NNODES", "")

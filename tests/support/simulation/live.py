@@ -24,6 +24,7 @@ _COSTS = wire.Costs(snapshot_s=0.005, copy_s=0.1)
 _SNAPSHOTS_KEPT = 2
 _CUTOVER_S = 0.3
 _LOOK_S = 0.05
+_STALLED = "wait_for_recovery"
 #: A process that is told to end first sends its reply.
 _REPLY_S = 0.2
 
@@ -72,7 +73,15 @@ class LiveRank(Rank):
             super()._step()
         except PeerFailed:
             self.leave_group()
+            self.place = _STALLED
+            if self._is_told_to_end:
+                self._session.requeue({})
             self._session.stall()
+
+    def _on_sigterm(self, *_) -> None:
+        super()._on_sigterm()
+        if self.place == _STALLED:
+            self._session.requeue({})
 
     def leave_group(self) -> None:
         """Close its connections, so that the collectives of its peers fail too."""
@@ -165,7 +174,6 @@ class LiveSession(Session):
 
     def stall(self) -> None:
         """Wait in the aborted step until a handover has made new groups."""
-        self.rank.place = "wait_for_recovery"
         self._has_groups.clear()
         self._change_state(
             "standing", must_go_back="its steps have no vote", waits_until_unix_s=CLOCK.unix_s() + HOLD_S
