@@ -29,7 +29,9 @@ def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
             "not-possible", f"{job.name} does not use session.attempt(), so it would exit. Requeue it"
         )
     quiet_s = min(_quiet_s(rank, nodes[rank.node]) for rank in others)
-    if quiet_s < max(HANGS_S, HANGS_STEPS * max(rank.step_s_median for rank in others)):
+    is_stopped = all(rank.stopped_unix_s for rank in on_node)  # then it is no long step
+    steps_s = 0.0 if is_stopped else HANGS_STEPS * max(rank.step_s_median for rank in others)
+    if quiet_s < max(HANGS_S, steps_s):
         raise Refused("not-now", f"{job.name} finished a step {quiet_s:.1f} s ago: it is not hung")
     ranks = ", ".join(str(rank.rank) for rank in on_node)
     if node.reachable:

@@ -74,7 +74,10 @@ def _judge_unattended(fleet: KnownFleet, incident: Incident, now_unix_s: float) 
         return _of_divergence(fleet, incident, jobs, now_unix_s)
     if not jobs and (spare := _of_lost_spare(fleet, incident, now_unix_s)):
         return spare
-    found = judge(incident, handling, jobs, now_unix_s, is_out=bool(node and out_of_service(node)))
+    is_out = bool(node and out_of_service(node))
+    unfinished = set(fleet.state.unfinished_runs()).intersection(incident.runs)
+    has_run = any(fleet.state.run(run).state == "running" for run in unfinished)
+    found = judge(incident, handling, jobs, now_unix_s, is_out=is_out, has_run=has_run)
     if not found.is_quiet:
         # Its last status may show ranks that have since been moved. A job that lacks them pages by itself.
         has_left = fleet.home.job is not None and incident.node in fleet.role.lost_nodes()
@@ -155,9 +158,20 @@ class _Symptoms:
 
 
 def judge(
-    incident: Incident, handling: Handling, jobs: Collection[str], now_unix_s: float, *, is_out: bool
+    incident: Incident,
+    handling: Handling,
+    jobs: Collection[str],
+    now_unix_s: float,
+    *,
+    is_out: bool,
+    has_run: bool = False,
 ) -> Judgement:
-    """Judge an incident of armed `jobs`. `is_out`: its node is out of service. Pure."""
+    """Judge an incident of armed `jobs`. Pure.
+
+    Args:
+        is_out: Its node is out of service.
+        has_run: One of its runs is still running. After a recovery, that run compares the job's next steps.
+    """
     symptoms = _Symptoms(incident)
     recoveries = _since_last_symptom(incident, symptoms, handling, jobs)
     tried_unix_s = max((recovery.tried_unix_s for recovery in recoveries), default=0.0)
@@ -174,6 +188,8 @@ def judge(
     refused = handling.refused.get(incident.id)
     if found := _by_recoveries(latest, refused, now_unix_s) or _by_result(incident, symptoms, latest, is_out):
         return found
+    if has_run and latest and all(recovery.outcome == RECOVERED for recovery in latest):
+        return Judgement(HANDLED, describe(latest[-1]))
     if incident.state == "closed" or not (jobs or latest):
         return Judgement()
     # The ladder may still take up what a swap was refused for.

@@ -1,6 +1,9 @@
 """Execute the engine's effects for one run: write the journal first, then call the agents."""
 
 import asyncio
+import logging
+import secrets
+import time
 from collections.abc import Awaitable
 from importlib import import_module
 from typing import Any
@@ -29,6 +32,8 @@ from gridctl.runbook.engine import events
 from gridctl.runbook.engine.machine import Checks, RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, member_lists, resolve
 from gridctl.runbook.engine.watch import Pause, RankReport, describe_pending
+
+_log = logging.getLogger(__name__)
 
 MODULES = {
     name: import_module(f"gridctl.runbook.{traits.checks}")
@@ -152,6 +157,7 @@ class Driver:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()):
+            _log.error("a run has failed in the controller", exc_info=error)
             self.post(events.Halted("internal", f"the controller failed in this run: {error!r}"))
 
     async def _observe(self, after_s: float) -> events.Event:

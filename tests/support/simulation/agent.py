@@ -138,6 +138,8 @@ class Agent:
 
     def status(self) -> wire.NodeStatus:
         cordon = self._cordons.state
+        for link in self.links:
+            link.note_if_stopped()
         return wire.NodeStatus(
             node=self.machine.name,
             url=self.url,
@@ -382,6 +384,12 @@ class Link:
     def close(self, farewell=None) -> None:
         if farewell:
             self.send(farewell)
+
+    def note_if_stopped(self) -> None:
+        """Do what the agent's sweep does with the process's state in /proc."""
+        if session := self._session:
+            is_stopped = session.role == "rank" and self.process.is_stopped and self.process.status is None
+            session.stopped_unix_s = (session.stopped_unix_s or CLOCK.unix_s()) if is_stopped else 0.0
 
     def _lose(self) -> None:
         if self.connected.is_set():

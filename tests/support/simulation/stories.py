@@ -144,9 +144,9 @@ def _followers(job: Job) -> list[Machine]:
     return [machine for machine in job.members() if machine not in leading]
 
 
-def _one(name: str, **options) -> Callable[[Job, Faults], None]:
+def _one(name: str, after_s: float = 40, **options) -> Callable[[Job, Faults], None]:
     def strike(_job: Job, faults: Faults) -> None:
-        CLOCK.sleep(40)
+        CLOCK.sleep(after_s)
         faults.begin(name, **options).join()
 
     return strike
@@ -371,6 +371,8 @@ def _nothing(_job: Job, _faults: Faults) -> None:
 
 #: Each of these has once harmed a job, or falsified its history.
 KNOWN = {
+    "live-kill-in-long-steps": Story(_script(LIVE, step_s=40.0), 2, 0, _one("kill_rank", after_s=200), 600),
+    "live-stop-in-long-steps": Story(_script(LIVE, step_s=25.0), 2, 0, _one("stop_rank", after_s=110), 400),
     "live-kill": Story(_script(LIVE), 2, 0, _one("kill_rank"), 200),
     "live-stop": Story(_script(LIVE), 2, 0, _one("stop_rank"), 300),
     "live-node-lost": Story(_script(LIVE), 2, 1, _one("lose_follower", is_silent=True), 300),
