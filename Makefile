@@ -106,7 +106,7 @@ support: matrix-tools
 		tests/real/launch/test_lines.py tests/real/launch/test_programs.py tests/real/launch/test_on_a_workstation.py
 	$(BIN)/python docs/support_table.py .venv/support.xml
 
-# Decisions that no unit test checks. ARGS names the area: engine, fencing, tenants or paging.
+# Decisions that no unit test checks. ARGS names the area: job, engine, fencing, tenants or paging.
 mutants: .venv/ready .venv/mutants
 	PYTHONPATH=.venv/mutants $(BIN)/python .ci/mutants.py $(ARGS)
 

@@ -28,6 +28,7 @@ from hypothesis import Phase, settings
 
 #: Area -> patterns of its sources, and of its tests under tests/unit.
 AREAS = {
+    "job": ("agent/gridagent/job/[a-z]*.py", "job/test_*.py"),
     "engine": (
         " ".join(
             f"gridctl/runbook/engine/{name}.py"

@@ -410,6 +410,12 @@ def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[s
             yield f"{speaker} wakes somebody for nothing: {title}"
 
 
+def rungs_of(job: Job) -> tuple[str, ...]:
+    """Return by which rung each of the job's faults was recovered."""
+    reader = HistoryReader(Home(job.folder.home, job.folder.home))
+    return tuple(fault.rung for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults)
+
+
 def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
     """A run that is left unfinished holds its job and its nodes, and keeps its incident open."""
     last_fault_s = max((one.ended_s for one in episodes), default=0.0)

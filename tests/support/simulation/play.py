@@ -53,6 +53,8 @@ def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str
     if job.bucket:
         job.read_bucket()
     broken = [text for check in checks.ALL for text in check(job, faults.episodes)]
+    if story.rungs is not None and (rungs := checks.rungs_of(job)) != story.rungs:
+        broken.append(f"its faults were recovered by {rungs}, not by {story.rungs}")
     return list(dict.fromkeys([*broken, *(f"a crash in {error}" for error in CLOCK.errors)]))
 
 

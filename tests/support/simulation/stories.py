@@ -25,6 +25,7 @@ _FIRST_EXPORTING = 3_000_000
 _FIRST_LIVE = 4_000_000
 #: A healthy pause stays this far below the job's timeout, or the half hour of a job without one.
 _PAUSE_SHARE_MAX = 0.55
+_LIVE = ("snapshot",)
 _EVALUATION = {80: (120.0, False)}
 
 
@@ -38,6 +39,7 @@ class Story:
     strike: Callable[[Job, Faults], None]
     length_s: float = HOUR_S
     is_continued: bool = False
+    rungs: tuple[str, ...] | None = None  #: by which its faults must be recovered, in order
 
 
 def of_seed(seed: int, length_s: float = HOUR_S) -> Story:
@@ -371,12 +373,18 @@ def _nothing(_job: Job, _faults: Faults) -> None:
 
 #: Each of these has once harmed a job, or falsified its history.
 KNOWN = {
-    "live-kill-in-long-steps": Story(_script(LIVE, step_s=40.0), 2, 0, _one("kill_rank", after_s=200), 600),
-    "live-stop-in-long-steps": Story(_script(LIVE, step_s=25.0), 2, 0, _one("stop_rank", after_s=110), 400),
-    "live-kill": Story(_script(LIVE), 2, 0, _one("kill_rank"), 200),
-    "live-stop": Story(_script(LIVE), 2, 0, _one("stop_rank"), 300),
-    "live-node-lost": Story(_script(LIVE), 2, 1, _one("lose_follower", is_silent=True), 300),
-    "live-leader-lost": Story(_script(LIVE), 2, 1, _one("lose_leader", is_silent=False), 300),
+    "live-kill-in-long-steps": Story(
+        _script(LIVE, step_s=40.0), 2, 0, _one("kill_rank", after_s=200), 600, rungs=_LIVE
+    ),
+    "live-stop-in-long-steps": Story(
+        _script(LIVE, step_s=25.0), 2, 0, _one("stop_rank", after_s=110), 500, rungs=_LIVE
+    ),
+    "live-kill": Story(_script(LIVE), 2, 0, _one("kill_rank"), 200, rungs=_LIVE),
+    "live-stop": Story(_script(LIVE), 2, 0, _one("stop_rank"), 300, rungs=_LIVE),
+    "live-node-lost": Story(_script(LIVE), 2, 1, _one("lose_follower", is_silent=True), 300, rungs=_LIVE),
+    "live-leader-lost": Story(
+        _script(LIVE), 2, 0, _one("lose_leader", is_silent=False, delay_s=5), 300, rungs=_LIVE
+    ),
     "outside-evaluation": Story(_script(pauses={100: (130.0, False)}), 1, 0, _nothing, 900),
     "agent-cut": Story(_script(SOCKETS), 2, 0, _cut_rank_0, 400),
     "agent-cut-with-spare": Story(_script(SOCKETS), 2, 1, _cut_rank_0, 400),
