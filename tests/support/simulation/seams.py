@@ -43,6 +43,7 @@ _SERVICES = (
     "managing checkpoints",
     "growing jobs",
     "protecting jobs",
+    "keeping its own node's status",
 )
 
 
