@@ -17,7 +17,6 @@ MEANINGS: dict[str, str] = {
     "no-survivor": "no other rank would be left to coordinate the handover",
     "launcher": "the job's launcher would end the job afterwards; the message gives a working launch command",
     "nothing-to-move": "no live rank matches the request",
-    "unregistered-control": "a variable in a rank of release 0.1.0 controls a collective or a loop's end",
     "steps-differ": "the spare computed the rank's steps differently, so nothing has moved",
     "unknown-node": "the fleet has no node of that name",
     "unknown-job": "no job of that name runs on the node",

@@ -40,7 +40,7 @@ def job_mode(job: Job) -> RecoveryMode:
 
 
 def can_follow(job: Job) -> bool:
-    """Return whether all ranks and their agents are new enough to follow a budget."""
+    """Return whether all ranks report their costs, as they do once they follow a budget."""
     return all(rank.protection.costs for rank in job.ranks)
 
 

@@ -44,8 +44,6 @@ from gridctl.runbook.restart.resizing import allowed_sizes
 from gridctl.runbook.swap import shrinking
 from gridctl.runbook.swap.spares import choose
 
-#: What a rank waits for if its agent does not say: the default of GRIDAGENT_HOLD_S.
-_HOLD_S = 600.0
 _HANG = "silent_hang"
 _OF_STALLS = (*dead_ranks.KINDS, ladder.JOB_FAILED, ladder.JOB_HUNG, ladder.NODE_LOST, QUORUM_LOST, _HANG)
 
@@ -131,7 +129,7 @@ def _stall(inputs: FixInputs, name: str, observed: JobObservation) -> Stall | No
         fix = replace(fix, text=_unless_a_person_acts(inputs, name, fault, observed.now_unix_s) + fix.text)
     if fault and fault.kind == "stopped" and fix.action != FOLLOW:
         fix = replace(fix, hint=_to_continue(node, _stopped_pid(observed, fault.rank)))
-    exit_unix_s, estimated = _exit_of(observed, stepped_unix_s, inputs.deadlines.get(name, 0.0))
+    exit_unix_s = _exit_of(observed, inputs.deadlines.get(name, 0.0))
     unknown = (
         "too few replicas are left" if observed.job and observed.job.quorum else "the cause is not known yet"
     )
@@ -144,7 +142,6 @@ def _stall(inputs: FixInputs, name: str, observed: JobObservation) -> Stall | No
         node=node,
         since_unix_s=round(stepped_unix_s or (fault.since_unix_s if fault else observed.now_unix_s)),
         exit_unix_s=round(exit_unix_s),
-        exit_estimated=estimated,
         auto_off=not inputs.policy.auto and fix.action != FOLLOW,
     )
 
@@ -173,21 +170,18 @@ def _busy_hang(incidents: list[Incident], stepped_unix_s: float) -> Fault | None
     return Fault(kind="hang", text=text, since_unix_s=opened.opened_unix_s) if opened else None
 
 
-def _exit_of(observed: JobObservation, stepped_unix_s: float, deadline_unix_s: float) -> tuple[float, bool]:
-    """Return when the job is given up or its first process stops waiting, or 0; and if that is a guess."""
+def _exit_of(observed: JobObservation, deadline_unix_s: float) -> float:
+    """Return when the job is given up or its first process stops waiting; 0 if that is unknown."""
     # An end that is overdue is still being tried.
-    ends = [(max(deadline_unix_s, observed.now_unix_s - 1), False)] if deadline_unix_s else []
+    ends_unix_s = [max(deadline_unix_s, observed.now_unix_s - 1)] if deadline_unix_s else []
     for rank in observed.ranks:
         if rank.state == "standing" and (until_unix_s := rank.protection.waits_until_unix_s):
-            ends.append((until_unix_s - observed.nodes[rank.node].skew_s, False))
-    if not ends and stepped_unix_s and any(rank.state == "standing" for rank in observed.ranks):
-        ends.append((stepped_unix_s + _HOLD_S, True))
+            ends_unix_s.append(until_unix_s - observed.nodes[rank.node].skew_s)
     for runner in observed.holders.values():
         if runner.answers and runner.of.state in ("failed", "stopped"):
-            hold_s = runner.of.hold_s
-            ends.append((runner.local(runner.of.changed_unix_s) + (hold_s or _HOLD_S), not hold_s))
-    first = min(ends, default=(0.0, False))
-    return (0.0, False) if observed.now_unix_s > first[0] + OVERDUE_S else first
+            ends_unix_s.append(runner.local(runner.of.changed_unix_s) + runner.of.hold_s)
+    first_unix_s = min(ends_unix_s, default=0.0)
+    return 0.0 if observed.now_unix_s > first_unix_s + OVERDUE_S else first_unix_s
 
 
 def _obstacle(inputs: FixInputs, job: str) -> Fix | None:

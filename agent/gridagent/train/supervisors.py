@@ -1,5 +1,6 @@
-"""Report to the rank's supervisor (`runner/placement/supervisor.py`) from whichever process has the rank.
+"""Report to the runner that a launcher has started for a rank, from whichever process has that rank.
 
+`runner/placement/launcher.py` has the runner's side. Such a runner is called the rank's supervisor here.
 Every process knows all supervisors: the first ranks exchange them in the job's store, and each later
 generation's store passes them on. So a spare finds its supervisor even if the rank's last node is dead.
 All of this runs in a background thread, never during a pause.

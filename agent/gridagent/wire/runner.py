@@ -142,7 +142,7 @@ class Activity(Message):
     step: int = 0  #: by its output, if that is Megatron-LM's
     loss: float | None = None
     split: Split | None = None
-    #: For how long it was seen without progress. None: its runner is too old to leave out the time unseen.
+    #: For how long it was seen without progress. None: its runner has not looked yet.
     quiet_s: float | None = None
     together_unix_s: float = 0.0  #: it last got on with the other ranks; see `ProgressTracker`
     paused_unix_s: float = 0.0  #: as `FolderNews.paused_s`
@@ -174,7 +174,7 @@ class RunnerStatus(Message):
     restarts: int = 0  #: after failures; planned ones do not count
     restarts_max: int = 0
     launched_unix_s: float = 0.0
-    origin: Origin | None = None  #: as far as it knows; None: it is too old to say
+    origin: Origin | None = None  #: None: it does not know yet
     started_unix_s: float = 0.0  #: of this attempt
     changed_unix_s: float = 0.0  #: when it entered `state`
     host: str = ""
@@ -190,7 +190,7 @@ class RunnerStatus(Message):
     parking: bool = False  #: its child is a spare, or about to be one
     resumes: bool = False  #: it was launched with --resume
     hang_s: float = 0.0  #: from --hang-timeout; 0: the policy decides
-    hold_s: float = 0.0  #: how long it waits for a restart before it exits; 0: it is too old to say
+    hold_s: float = 0.0  #: how long it waits for a restart before it exits
     checkpoint_signal: str = ""
     borrowed: bool = False  #: it was a spare of the pool, and returns there
     gpus: list[int] = []

@@ -191,9 +191,6 @@ ToSession = Command | Answer
 # ---- What the commands carry
 
 
-#: Code of a `Blocker` of 0.1.0: an unregistered variable would make a new process run out of step with its
-#: peers.
-UNREGISTERED_CONTROL = "unregistered-control"
 #: Code of a `Blocker`: no other rank has a dead one's variables whole. A snapshot does.
 VARIABLES_LOST = "variables-lost"
 

@@ -380,7 +380,7 @@ class IncidentMonitor:
             if incident.reopened_by or (recovery and recovery.resumed and recovery.incident == incident.id):
                 continue
             fate = self._stalls.outcome(incident.job, incident.node)
-            if recovery and not recovery.gave_up and fate != REPLACED:
+            if recovery and recovery.tried and not recovery.gave_up and fate != REPLACED:
                 continue  # a restart ends the ranks and starts others, which is neither an end nor a step
             if fate and not unended.intersection(incident.runs) and not self.is_undecided(incident.job):
                 close_incident(self._state, incident.id, f"{incident.job}: {fate}", OUTCOME_TOPICS[fate])

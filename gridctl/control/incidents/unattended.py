@@ -75,8 +75,7 @@ def _judge_unattended(fleet: KnownFleet, incident: Incident, now_unix_s: float) 
     if not jobs and (spare := _of_lost_spare(fleet, incident, now_unix_s)):
         return spare
     is_out = bool(node and out_of_service(node))
-    unfinished = set(fleet.state.unfinished_runs()).intersection(incident.runs)
-    has_run = any(fleet.state.run(run).state == "running" for run in unfinished)
+    has_run = any(fleet.state.run(run).state == "running" for run in incident.runs[-1:])
     found = judge(incident, handling, jobs, now_unix_s, is_out=is_out, has_run=has_run)
     if not found.is_quiet:
         # Its last status may show ranks that have since been moved. A job that lacks them pages by itself.

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridagent.wire import UNREGISTERED_CONTROL, Checkpointing, SessionReport
+from gridagent.wire import Checkpointing, SessionReport
 from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.plan_inputs import Builder, Inputs, describe, survey_for
@@ -149,8 +149,8 @@ async def _saving_report(inputs: Inputs, job: Job, *, begins: bool, needs_tenant
     if needs_tenant:
         refuse_if_fatal(list(tenant_domain.job_blockers(job)))
     report = await describe(inputs.fleet, members_of(job, inputs.nodes)[0])
-    # A checkpoint restarts all ranks, so their own counters agree; and a snapshot is better than none.
-    refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])
+    if begins:
+        refuse_if_fatal(report.blockers)
     return report
 
 

@@ -30,7 +30,7 @@ from gridctl.runbook.restart.placement import Fleet, Placement, place
 from gridctl.runbook.restart.plan import Restart
 
 #: Refusals of a live swap that lie in the script, so that a restart is the next best thing.
-NOT_LIVE = ("not-possible", "no-survivor", "unregistered-control", "agent-code-differs", "file-limit")
+NOT_LIVE = ("not-possible", "no-survivor", "agent-code-differs", "file-limit")
 
 
 def launch_on(inputs: Inputs, request: Request) -> Launch | None:

@@ -1,4 +1,4 @@
-"""Gather the evidence that a job has lost a node, for `rulings.rule`. Pure.
+"""Gather the evidence that a job has lost a node, for `gridagent.job.evidence`. Pure.
 
 A node that cannot be heard is lost only once the job is blocked. Until then it is merely unprotected.
 """

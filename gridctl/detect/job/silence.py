@@ -1,4 +1,4 @@
-"""Find a job whose ranks all run and make no progress, and gather the evidence for `rulings.rule`. Pure.
+"""Find a job whose ranks all run and make no progress, and gather the evidence for the job core. Pure.
 
 A silence is reported early: its stacks are taken, and an incident opens. It is only a suspicion, since an
 upload, an outside evaluation and a stalled file server look the same.

@@ -67,7 +67,6 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: str = ""  #: where the cause is; "": no node stands out
     since_unix_s: float = 0.0
     exit_unix_s: float = 0.0  #: when its first rank stops waiting and exits; 0: unknown
-    exit_estimated: bool = False  #: an older agent does not report that time, so the default wait is assumed
     auto_off: bool = False  #: the policy does not let gridctl carry out `fix` by itself
 
     def countdown(self, now_unix_s: float) -> str:
@@ -76,7 +75,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return f"no step for {_clock(now_unix_s - self.since_unix_s)}"
         if self.exit_unix_s <= now_unix_s:
             return "exits any moment"
-        return f"exits in {'about ' if self.exit_estimated else ''}{_clock(self.exit_unix_s - now_unix_s)}"
+        return f"exits in {_clock(self.exit_unix_s - now_unix_s)}"
 
     def headline(self, now_unix_s: float) -> str:
         """Return the job, its countdown, whether it waits for a person, and the cause."""

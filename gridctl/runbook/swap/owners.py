@@ -26,9 +26,7 @@ def _difference(rank: Rank, spare: Spare) -> str:
         # The agent's account may have another number on each node, and other groups in a service.
         same = not (ours and theirs) or ours.uid == theirs.uid or "" != ours.user == theirs.user
         return "" if same else other
-    if theirs is None:
-        return "has an agent that serves only its own user: upgrade gridctl-agent there"
-    if ours is None or ours.uid != theirs.uid:
+    if ours is None or theirs is None or ours.uid != theirs.uid:
         return other
     if ours.guest != theirs.guest:
         return f"has an agent that runs as another user than that of {rank.node}: run both as root"

@@ -65,7 +65,6 @@ def test_from_kill_9_to_a_training_job(crashing):
         run.left = [spare]
         stall = recommended(client, "recover-rank")
         assert 0 < stall.exit_unix_s - time.time() <= 451
-        assert not stall.exit_estimated
         (incident,) = client.view("open-incidents", Incident)
         line = f"replace rank 1 with a spare: gridctl fix {run.name}"
         for words in ("fleet", "jobs", f"jobs {run.name}", "incidents", f"incident show {incident.id}"):
@@ -145,7 +144,7 @@ def test_a_job_that_can_only_restart_is_restarted(fault):
             os.kill(fleet.pid_of(2), signal.SIGKILL)
         else:
             fleet.signal_node("n3", signal.SIGKILL)
-        assert not recommended(fleet.client, "recover-rank" if is_sharded else "restart").exit_estimated
+        recommended(fleet.client, "recover-rank" if is_sharded else "restart")
         shown = fleet.do("fix", JOB)
         assert re.search(f"recommended: +restart {JOB} from its checkpoint", shown), shown
         assert ("not live:" in shown) == is_sharded, shown

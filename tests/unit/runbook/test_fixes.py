@@ -209,8 +209,6 @@ def test_names():
 
 
 def test_the_header_and_a_notification_count_down():
-    (old,) = fix_inputs_of(dead()).stalls.values()
-    assert old.countdown(NOW) == "exits in about 9:30"
     (stall,) = fix_inputs_of(dead(protection={"waits_until_unix_s": NOW + 61})).stalls.values()
     picture = FleetPicture(stalls=[stall], nodes={"n1": NodeRow(name="n1", verdict="healthy")})
     assert stall_line(picture, NOW, 80).plain.startswith(" STALLED  lm exits in 1:01")

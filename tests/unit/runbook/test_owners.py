@@ -27,7 +27,6 @@ def world(ours: Owner | None, theirs: Owner | None) -> dict[str, Node]:
         (ROOT, ALICE, "as root"),
         (SERVICE, ROOT, "as grid"),
         (None, ALICE, "as the user of the job"),
-        (ALICE, None, "upgrade"),
         (ALICE, replace(ALICE, groups=(9, 10)), r"groups \[9, 10\]"),
         (ALICE, replace(ALICE, guest=False), "run both as root"),
     ],
