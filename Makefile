@@ -88,6 +88,7 @@ matrix-examples: .venv/ready
 	$(call resumable,$(PYTEST) --hypothesis-profile many $(or $(ARGS),tests/unit tests/tui))
 
 matrix-torch: newest-torch
+	$(call resumable,PYTHON=$(BIN)/python bash .ci/newest-torch marked)
 	$(call resumable,PYTHON=$(BIN)/python bash .ci/newest-torch long)
 
 matrix-slurm: test-tools
