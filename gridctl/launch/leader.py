@@ -137,13 +137,8 @@ class Leader:
             self._recovered = set(lost)
         if not unprotected:
             self._replaced = set(lost)
-        if self.stop and not all(end_rules.binds(self.stop, member) for member in live):
-            self.stop = None  # a node that was taken for lost is back, and trains
         are_done = bool(live) and all(member.is_done for member in live)
-        if self.stop is None or are_done:
-            view = JobView(ordered=self.stop, nodes=self._nodes(live, is_protected=not unprotected))
-            if stop := decide(view, self._clock.monotonic_s()).stop:
-                self.stop = replace(stop, unheard=stop.unheard or lost)
+        self._decide_stop(live, lost, are_done=are_done, is_protected=not unprotected)
         is_ending = bool(self.stop) or end_rules.is_ending(self._beats.fresh)
         if not is_ending:
             self._announce_lost_spares()
@@ -167,6 +162,17 @@ class Leader:
             self._conclude(live, self.stop)
         elif not is_ending:
             self._seat_late_nodes(live)
+
+    def _decide_stop(
+        self, live: list[Member], lost: list[str], *, are_done: bool, is_protected: bool
+    ) -> None:
+        """Ask the job core whether the job ends. An order is reconsidered once all nodes have followed it."""
+        if self.stop and not all(end_rules.binds(self.stop, member) for member in live):
+            self.stop = None  # a node that was taken for lost is back, and trains
+        if self.stop is None or are_done:
+            view = JobView(ordered=self.stop, nodes=self._nodes(live, is_protected=is_protected))
+            if stop := decide(view, self._clock.monotonic_s()).stop:
+                self.stop = replace(stop, unheard=stop.unheard or lost)
 
     # ------------------------------------------------------------------------------------------ the nodes
 

@@ -2,8 +2,6 @@
 
 import asyncio
 import logging
-import secrets
-import time
 from collections.abc import Awaitable
 from importlib import import_module
 from typing import Any

@@ -93,7 +93,15 @@ class Agent:
         self._beats = 0
         (home / "launch").mkdir(exist_ok=True)
         launches = Launches(home / "launch")
-        self.sessions = Sessions(home / "socket", self.spool, launches, None, successor=bool(before), accounts=_NoAccounts(), clock=CLOCK)
+        self.sessions = Sessions(
+            home / "socket",
+            self.spool,
+            launches,
+            None,
+            successor=bool(before),
+            accounts=_NoAccounts(),
+            clock=CLOCK,
+        )
         self._lease = Lease(home / "lease", CLOCK.monotonic_s, CLOCK.unix_s)
         self._cordons = Cordons(home / "cordon")
         log = OpLog(home / "ops", CLOCK)

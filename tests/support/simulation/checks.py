@@ -413,7 +413,9 @@ def nobody_is_woken_for_nothing(job: Job, episodes: list[Episode]) -> Iterator[s
 def rungs_of(job: Job) -> tuple[str, ...]:
     """Return by which rung each of the job's faults was recovered."""
     reader = HistoryReader(Home(job.folder.home, job.folder.home))
-    return tuple(fault.rung for fault in digests.gather(reader.fleet, 0.0, time.time(), time.time()).faults)
+    return tuple(
+        fault.rung for fault in digests.gather(reader.fleet, 0.0, CLOCK.unix_s(), CLOCK.unix_s()).faults
+    )
 
 
 def runs_end(job: Job, episodes: list[Episode]) -> Iterator[str]:
