@@ -22,12 +22,12 @@ from support.marks import first_in_ci
 DEADLINE_S = 400.0
 
 
-def demo(folder: Path, *words: str, setup: str = "") -> "subprocess.Popen[str]":
+def demo(folder: Path, *words: str, setup: str = "", **variables: str) -> "subprocess.Popen[str]":
     """Start `gridctl demo`; its process runs the Python code `setup` first."""
     environ = {
         name: value for name, value in os.environ.items() if not name.startswith(("GRIDCTL_", "GRIDAGENT_"))
     }
-    environ.update(TMPDIR=str(folder), PYTHONUNBUFFERED="1")
+    environ.update(variables, TMPDIR=str(folder), PYTHONUNBUFFERED="1")
     command = [sys.executable, "-c", f"{setup}\nfrom gridctl.cli import main; main()", "demo", *words]
     return subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
@@ -54,8 +54,10 @@ def folder() -> Iterator[Path]:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def test_the_demo_swap_is_bit_identical(folder: Path) -> None:
-    child = demo(folder, "--yes", "--reason", "a test", "-o", "json")
+@pytest.mark.parametrize("is_tiny", first_in_ci(True, False), ids=["tiny", "as shipped"])
+def test_the_demo_swap_is_bit_identical(folder: Path, is_tiny: bool) -> None:
+    variables = {"GRIDCTL_DEMO_STEP_S": "0.2"} if is_tiny else {}
+    child = demo(folder, "--yes", "--reason", "a test", "-o", "json", **variables)
     output, narration = child.communicate(timeout=DEADLINE_S)
     assert child.returncode == Exit.OK, narration
     report = json.loads(output)
@@ -72,7 +74,7 @@ def test_the_demo_swap_is_bit_identical(folder: Path) -> None:
     assert report["steps"] == {"lost": 0, "repeated": 0}
     assert set(report["pause"]) >= {"worst_excess_ms", "cut_ms", "prepare_excess_ms", "parts_ms"}
     assert set(report["pause"]["parts_ms"]) == {"capture", "transport", "verify", "switch"}
-    assert report["bytes"] > 50_000_000
+    assert report["bytes"] > (100_000 if is_tiny else 50_000_000)
     assert [(m["source"]["node"], m["target"]["node"]) for m in report["plan"]["moves"]] == [("n2", "n4")]
     kinds = [moment["kind"] for moment in report["incident"]["timeline"]]
     order = [kinds.index(kind) for kind in ("finding", "decision", "plan", "gate", "run", "step")]

@@ -321,7 +321,7 @@ def type_command(site, name, command):
     return verb
 
 
-@pytest.mark.quick
+@pytest.mark.matrix
 def test_every_kind_of_incident_is_opened_and_its_recommendation_carried_out(site, monkeypatch):
     monkeypatch.chdir(site.home.state)
     site.stall("d", state="lost", connected=False, mark="100 abc")

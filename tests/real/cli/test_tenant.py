@@ -35,6 +35,23 @@ def tenant(home: Home, line: str, expect: Exit = Exit.OK) -> str:
     return done.stdout + done.stderr
 
 
+def test_a_spare_of_another_tenant_is_used_only_once_it_is_given_up() -> None:
+    with swap_fleet() as fleet:
+        *nodes, spare = fleet.nodes("n1", "n2", "n3")
+        for rank, agent in enumerate(nodes):
+            fleet.peer(agent, job=JOB, rank=rank, world_size=2)
+        fleet.peer(spare, role="spare")
+        parked(fleet.controller())
+        tenant(fleet.home, f"add acme {ME}")
+        tenant(fleet.home, "add zeta --nodes n3")
+        assert list(data(fleet.root, "tenant", "show", "acme")["jobs"]) == [JOB]
+        no = gridctl(fleet.root, "swap", "plan", "n2", expect=Exit.REFUSED)
+        assert "n3 belongs to tenant zeta" in no.stderr
+        tenant(fleet.home, "change zeta --drop --nodes n3")
+        assert [move["target"]["node"] for move in data(fleet.root, "swap", "plan", "n2")["moves"]] == ["n3"]
+
+
+@pytest.mark.matrix
 def test_a_job_stays_in_its_tenants_domain_and_loads_only_what_it_may(crashing: CrashFleet) -> None:
     last = f"n{len(crashing.agents)}"
     with drill(crashing, Job(world=3, options=("--tenant", "zeta"))) as it:

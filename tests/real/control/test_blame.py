@@ -8,7 +8,6 @@ import pytest
 
 from gridctl.demo.night.fleet import JOB
 from support.fleets.restarting import restart_fleet
-from support.marks import in_rotation
 
 STALE = "raise OSError(116, 'Stale file handle', 'data/shard-7')"
 NOT_READY = "raise RuntimeError('cudaGetDeviceCount(). Error 802: system not yet initialized')"
@@ -37,8 +36,25 @@ def test_an_outage_costs_no_job_no_node_and_none_of_the_restarts(error, ranks):
         assert fleet.digest().waiting == []
 
 
-@pytest.mark.parametrize("error", ["raise ValueError('bad')", *in_rotation(LAUNCH_FAILURE, "os.abort()")])
-@pytest.mark.parametrize("is_the_node", [True, *in_rotation(False)])
+@pytest.mark.quick
+def test_an_outage_is_waited_out_and_a_failure_that_stays_behind_was_the_nodes():
+    with restart_fleet(spares=1) as fleet:
+        fleet.run_one_by_one("--max-restarts=9")
+        fleet.order("always-1", STALE)
+        fleet.until(lambda: "so it waits" in fleet.notes(), "a wait")
+        fleet.order("always-1", "")
+        fleet.trains_on()
+        assert (fleet.nodes_of_ranks(), cordoned(fleet)) == (["n1", "n2", "n3"], [])
+        fleet.until(fleet.parked, "the spare")
+        fleet.order("always-1", f"{ON_N2}raise ValueError('bad')")
+        fleet.until(lambda: fleet.node_of(fleet.pid_of(1)) == "n4", "the other node")
+        fleet.trains_on()
+        assert fleet.digest().waiting == []
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("error", ["raise ValueError('bad')", LAUNCH_FAILURE, "os.abort()"])
+@pytest.mark.parametrize("is_the_node", [True, False])
 def test_a_failure_is_the_scripts_only_if_it_follows_it_to_another_node(error, is_the_node):
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=9")

@@ -7,10 +7,8 @@ import pytest
 from support.fleets.crash import POINTS, Cell
 from support.fleets.crash_fleet import CrashFleet
 
-CELLS = [
-    ("PREPARED-source1", "source"),  # recovered
-    ("ENDING-chair", "source's agent"),  # new
-]
+#: test_crash.py kills the controller, and cli/test_fix.py a rank.
+CELLS = [("ENDING-chair", "source's agent")]
 
 
 @pytest.fixture(scope="module")

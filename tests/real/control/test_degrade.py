@@ -2,6 +2,8 @@
 
 import signal
 
+import pytest
+
 from gridctl.cli.exits import Exit
 from support.fleets.command_line import gridctl
 from support.fleets.crash_fleet import CrashFleet
@@ -9,6 +11,7 @@ from support.fleets.drill import Drill, drill
 from support.fleets.fleet import Job
 from support.fleets.maintenance_site import YES, site_of
 from support.fleets.swap_fleet import wait_for
+from support.marks import first_in_ci
 from support.services.nvml_stub import Stub, library, stub
 
 __all__ = ["library", "stub"]  # fixtures
@@ -23,8 +26,11 @@ def shares(it: Drill) -> list[list[int]]:
     return [[int(line.split()[1]) for line in step] for step in zip(*ranks, strict=True)]
 
 
-def test_a_slow_rank_gets_fewer_micro_batches_and_the_gradient_stays_exact(crashing: CrashFleet) -> None:
-    with drill(crashing, Job("-", script="portioned.py"), spares=2, policy="watch_steps = 2\n") as it:
+@pytest.mark.parametrize("spares", first_in_ci(0, 2), ids=["in place", "through a swap and a kill"])
+def test_a_slow_rank_gets_fewer_micro_batches_and_the_gradient_stays_exact(
+    crashing: CrashFleet, spares: int
+) -> None:
+    with drill(crashing, Job("-", script="portioned.py"), spares=spares, policy="watch_steps = 2\n") as it:
         command = (it.home.state, "degrade", "shares", it.run.name)
         assert "expected throughput loss" in gridctl(*command, "--rank", "1", "--dry-run").stdout
         assert shares(it)[-1] == [4, 4, 4]
@@ -32,14 +38,15 @@ def test_a_slow_rank_gets_fewer_micro_batches_and_the_gradient_stays_exact(crash
         assert shares(it)[-1] == [5, 2, 5]
         shown = (it.home.state, "jobs", it.run.name)
         wait_for("it is shown", lambda: "rank 1 has 2 micro-batches" in gridctl(*shown).stdout)
-        it.do(node="n1")  # the rank that received the request
-        assert shares(it)[-1] == [5, 2, 5]
-        it.hold()
-        it.kill(2)
-        it.release()
-        it.wait_stalled()
-        it.do(runbook="recover-rank")
-        assert shares(it)[-1] == [5, 2, 5]
+        if spares:
+            it.do(node="n1")  # the rank that received the request
+            assert shares(it)[-1] == [5, 2, 5]
+            it.hold()
+            it.kill(2)
+            it.release()
+            it.wait_stalled()
+            it.do(runbook="recover-rank")
+            assert shares(it)[-1] == [5, 2, 5]
         gridctl(*command, "--restore", *YES)
         assert (every := shares(it))[-1] == [4, 4, 4]
         assert {sum(step) for step in every} == {12}

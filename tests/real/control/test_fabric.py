@@ -26,7 +26,7 @@ from support.samples.runbook_world import node, rank, status
 
 SCENARIOS = [
     "probes lanes",
-    pytest.param("setup", marks=NEEDS_MPTCP),
+    pytest.param("setup", marks=[pytest.mark.matrix, NEEDS_MPTCP]),
     *(
         pytest.param(name, marks=pytest.mark.rotating)
         for name in ("losses", "own_faults", "congestion", "planning")
@@ -83,6 +83,7 @@ def test_congestion_counters_are_read_around_a_probe(tmp_path: Path) -> None:
         assert [asyncio.run(prober.probe(probe))[0].congestion[:4] for _ in range(2)] == ["CNPs", ""]
 
 
+@pytest.mark.matrix
 def test_one_address_and_bad_input() -> None:
     with swap_fleet() as fleet:
         first, second = fleet.nodes("n1", "n2")

@@ -21,6 +21,7 @@ from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
 from support.fleets.swap_fleet import wait_for
+from support.marks import first_in_ci
 
 APART = ["unshare", "--map-root-user", "--mount"]
 INSIDE = "GRIDCTL_TEST_OWN_MOUNTS"
@@ -37,10 +38,11 @@ def collected(*, inside: bool) -> Callable[[Any], Any]:
 
 
 @collected(inside=False)
-def test_all_of_this_file_in_a_mount_namespace() -> None:
+@pytest.mark.parametrize("test", first_in_ci("each_write_gets_room", "a_filling_disk"))
+def test_in_a_mount_namespace(test: str) -> None:
     if subprocess.run([*APART, "true"], capture_output=True).returncode:
         pytest.skip("no mount namespace can be made here")
-    command = [*APART, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", __file__]
+    command = [*APART, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", __file__, "-k", test]
     done = subprocess.run(command, env={**os.environ, INSIDE: "1"}, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 

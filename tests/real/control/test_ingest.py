@@ -89,6 +89,7 @@ def starved(pid: int) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.matrix
 def test_a_starved_controller_says_so_sheds_only_samples_and_blames_no_node() -> None:
     with swap_fleet() as fleet:
         for name in ("n1", "n2"):

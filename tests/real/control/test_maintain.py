@@ -118,6 +118,7 @@ def log_xid(site: Site, node: str, line: str) -> None:
     (site.root / "kern.log").write_text(f"NVRM: Xid (PCI:0000:1a:00): {line}\n")
 
 
+@pytest.mark.matrix
 def test_a_repeat_offender_goes_into_quarantine(site: Site) -> None:
     site.home.policy_file.write_text("auto = true\n[quarantine]\nfaults_30d = 1\n")
     log_xid(site, "n2", "79, GPU has fallen off the bus.")
@@ -126,6 +127,7 @@ def test_a_repeat_offender_goes_into_quarantine(site: Site) -> None:
     wait_for("its agent knows", lambda: site.fleet.node(2).client().status().quarantined)
 
 
+@pytest.mark.matrix
 def test_an_overdue_repair_is_escalated(site: Site, tickets: list[Any]) -> None:
     site.home.policy_file.write_text("[quarantine]\nrepair_h = 0.0001\n")
     site.do("quarantine", "add", "n2")
@@ -149,6 +151,7 @@ def test_manual_work_while_the_agent_is_down(site: Site) -> None:
     assert (site.called("load"), site.data("incidents")) == (["n1"], [])
 
 
+@pytest.mark.matrix
 def test_a_blocker_that_has_passed_is_no_longer_shown(site: Site) -> None:
     site.fleet.agents["n1"].end()
     name = site.data("maintain", "plan", "--nodes", "n1", "--window", "now+1h", *BRIEF)["id"]
@@ -158,6 +161,7 @@ def test_a_blocker_that_has_passed_is_no_longer_shown(site: Site) -> None:
     assert "unreachable" not in site.show(name).entries[0].why
 
 
+@pytest.mark.matrix
 def test_a_node_removed_from_the_fleet_does_not_block_the_maintenance(site: Site) -> None:
     name = site.begin("n3", "--work", "repair")
     site.says(name, "n3", "ready for manual work")
@@ -165,6 +169,7 @@ def test_a_node_removed_from_the_fleet_does_not_block_the_maintenance(site: Site
     assert site.until(name, "ended") == {"n3": "left"}
 
 
+@pytest.mark.matrix
 def test_a_node_whose_agent_dies_during_the_work_is_quarantined(site: Site) -> None:
     with site.holding("renew"):
         name = site.begin("n[1-2]")

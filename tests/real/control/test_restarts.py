@@ -22,7 +22,7 @@ def cordoned(fleet):
     return [status.node for status in fleet.statuses() if status.cordoned]
 
 
-@pytest.mark.quick
+@pytest.mark.matrix
 def test_a_crash_costs_no_spare_and_the_loss_of_rank_0s_node_costs_one():
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one(RESTARTS)

@@ -257,6 +257,7 @@ def test_two_leaders_archive_each_sample_once(tmp_path: Path, monkeypatch: pytes
     assert sum(file.rows for file in files) == 100
 
 
+@pytest.mark.matrix
 def test_bad_input_is_refused_and_changes_nothing(tmp_path: Path, server: Postgres) -> None:
     home, other = Home.at(tmp_path / "a"), Home.at(tmp_path / "b")
     for one in (home, other):

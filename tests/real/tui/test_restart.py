@@ -4,11 +4,14 @@ import os
 import signal
 from types import SimpleNamespace
 
+import pytest
+
 from gridctl.demo.night.fleet import JOB
 from support.fleets.console_person import sit
 from support.fleets.restarting import restart_fleet
 
 
+@pytest.mark.matrix
 def test_a_failed_job_is_restarted_from_its_page():
     async def open_job(person):
         await person.presses("colon")
