@@ -39,7 +39,7 @@ def check_cordon_and_lift_it(root: Path) -> None:
     gridctl(root, "uncordon", "n2", "--yes", "--reason", "once more", expect=Exit.REFUSED)
 
 
-@pytest.mark.quick
+@pytest.mark.matrix
 def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

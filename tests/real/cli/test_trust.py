@@ -213,6 +213,7 @@ def test_init_sets_where_the_controller_will_listen(home: Path) -> None:
     assert (home / "trust/join.url").read_text() == f"https://{listen}"
 
 
+@pytest.mark.matrix
 def test_a_node_joins_is_seen_and_is_revoked(home: Path) -> None:
     make_fleet(home)
     watchman = OnTerminal(home, "watch", "--listen", "127.0.0.1:0")

@@ -33,6 +33,7 @@ def joined(fleet: SwapFleet, name: str, root: Path) -> Agent:
     return fleet.agent(name, f'sysroot = "{root}"\n').start()
 
 
+@pytest.mark.matrix
 def test_a_node_is_unmonitored_until_its_driver_loads_and_nobody_is_paged(
     fleet: SwapFleet, stub: Stub, tmp_path: Path
 ) -> None:

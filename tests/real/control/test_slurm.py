@@ -115,6 +115,7 @@ def test_the_slurm_port_works_through_commands_and_rest(cluster: Cluster, way: s
     assert (run(slurm.reservations()), slurm.fallback_reason) == ([], "")
 
 
+@pytest.mark.matrix
 def test_manual_changes_in_slurm_are_not_overridden(cluster: Cluster, home: Home) -> None:
     cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=bad cable")
     for verb in ("drain", "resume", "reboot"):

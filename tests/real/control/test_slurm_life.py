@@ -228,6 +228,7 @@ def test_a_job_that_is_preempted_while_it_starts_is_requeued(line: str) -> None:
         job.finish()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("option", "requeues"), [*in_rotation(("--requeue", 5)), ("--no-requeue", 0)])
 def test_status_75_is_requeued_a_few_times_if_the_job_allows_it(option: str, requeues: int) -> None:
     with slurm_site(nodes=2) as site:

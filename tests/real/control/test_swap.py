@@ -19,7 +19,7 @@ def closed(client: Client, name: str) -> Incident | None:
     return incident if incident.state == "closed" else None
 
 
-@pytest.mark.matrix
+@pytest.mark.quick
 def test_a_node_leaves_its_job_and_everything_is_in_the_journal() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

@@ -35,7 +35,7 @@ def journal_kinds(fleet: SwapFleet) -> list[tuple[str, str]]:
     return [(r.kind, str(r.data.get("kind", ""))) for r in read(fleet.home.journal) if r.kind in kinds]
 
 
-@pytest.mark.quick
+@pytest.mark.matrix
 def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n3", "n4")
@@ -88,6 +88,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         assert made.unread == 0
 
 
+@pytest.mark.matrix
 def test_with_auto_enabled_a_failing_node_is_evacuated_without_an_operator() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n3", "n4")

@@ -23,7 +23,6 @@ from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
 from gridctl.model.policy import Policy, Retention
 from support import archives
-from support.marks import first_in_ci
 
 #: Name -> the number of records, incidents and samples, and the sum of counter increases.
 EARLIER = {
@@ -39,7 +38,7 @@ def test_every_home_that_is_kept_is_read() -> None:
     assert {path.name.removesuffix(".tar.gz") for path in FOLDER.glob("*.tar.gz")} == EARLIER.keys()
 
 
-@pytest.fixture(params=first_in_ci(*reversed(EARLIER)))
+@pytest.fixture(params=EARLIER)
 def earlier(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, HistoryPaths]:
     archives.unpack(FOLDER / f"{request.param}.tar.gz", tmp_path / "home")
     return request.param, HistoryPaths.for_home(Home.at(tmp_path / "home"), Retention())
@@ -60,6 +59,7 @@ def figures(place: HistoryPaths) -> tuple[int, int, int, int]:
     return events, incidents, int(samples), int(rises)
 
 
+@pytest.mark.rotating
 def test_an_old_home_can_be_read_compacted_and_appended_to(
     earlier: tuple[str, HistoryPaths], tmp_path: Path
 ) -> None:

@@ -143,6 +143,7 @@ def test_another_users_keyring_has_no_root_key(
     assert "has no root key" in stderr
 
 
+@pytest.mark.matrix
 def test_without_a_keyring_a_passphrase_is_used_and_the_user_is_notified(
     no_service: dict[str, str], tmp_path: Path
 ) -> None:

@@ -74,6 +74,7 @@ def test_incidents_are_acknowledged_together_and_closed_one_by_one(fleet: SwapFl
     ]
 
 
+@pytest.mark.matrix
 def test_a_freeze_needs_the_typed_name_and_a_thaw_a_second_person(fleet: SwapFleet, client: Client) -> None:
     async def play(person: Person) -> None:
         await person.presses("A", "colon")

@@ -52,7 +52,7 @@ def console(fleet: SwapFleet) -> OnTerminal:
     return terminal
 
 
-@pytest.mark.quick
+@pytest.mark.matrix
 def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet: SwapFleet) -> None:
     name = fails(fleet, 1).id
     gridctl(fleet.root, "incident", "note", name, "loud fan")
