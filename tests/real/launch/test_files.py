@@ -183,7 +183,9 @@ def test_lightning_below_a_wrapper_keeps_its_logs_and_needs_no_checkpoint_that_h
 
 
 @pytest.mark.parametrize(
-    ("framework", "script"), in_rotation(("Trainer", TRAINER), ("Lightning", LIGHTNING)), ids=["hf", "pl"]
+    ("framework", "script"),
+    in_rotation(("Trainer", TRAINER), ("Lightning", LIGHTNING)),
+    ids=["Trainer", "Lightning"],
 )
 def test_without_room_for_gridctls_checkpoints_a_live_job_continues_from_the_scripts(
     machine, framework, script
