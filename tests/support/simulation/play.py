@@ -8,18 +8,19 @@ import traceback
 from pathlib import Path
 
 from gridctl.diagnose.job.live import cause_of
-from support.simulation import checks, stories
+from support.simulation import checks, seeds, stories
 from support.simulation.clock import BEGIN_S, CLOCK, Process
 from support.simulation.faults import PREEMPT, Faults
 from support.simulation.job import Job
 from support.simulation.machine import LOG, Machine, Volume
+from support.simulation.story import Story
 
 #: A job that has trained for this long after its last fault is told to finish.
 _STEADY_S = 60.0
 _EXIT_S = 900.0
 
 
-def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str]:
+def play(story: Story, seed: int, folder: Path, keeper: str) -> list[str]:
     """Run a story to its end, and return the promises that it has broken."""
     CLOCK.adopt_main_thread(Process("story", Machine("-", Volume())))
     job = Job(folder, seed, story.script, nodes=story.nodes, spares=story.spares, keeper=keeper)
@@ -55,6 +56,9 @@ def play(story: stories.Story, seed: int, folder: Path, keeper: str) -> list[str
     broken = [text for check in checks.ALL for text in check(job, faults.episodes)]
     if story.rungs is not None and (rungs := checks.rungs_of(job)) != story.rungs:
         broken.append(f"its faults were recovered by {rungs}, not by {story.rungs}")
+    log = "\n".join(LOG.lines)
+    broken += [f"its log lacks {text!r}" for text in story.says if text not in log]
+    broken += [f"its log has {text!r}" for text in story.never_says if text in log]
     return list(dict.fromkeys([*broken, *(f"a crash in {error}" for error in CLOCK.errors)]))
 
 
@@ -76,7 +80,7 @@ def play_and_exit(name: str, folder: Path, length_s: float, keeper: str, *, prin
     seed = int(name) if name.isdecimal() else 0
     os.chdir(folder)
     try:
-        story = stories.of_seed(seed, length_s) if name.isdecimal() else stories.KNOWN[name]
+        story = seeds.of_seed(seed, length_s) if name.isdecimal() else stories.KNOWN[name]
         broken = play(story, seed, folder, keeper)
     except Exception:
         broken = CLOCK.errors or [traceback.format_exc()]
