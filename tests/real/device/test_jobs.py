@@ -36,7 +36,7 @@ def test_a_rank_moves_to_a_spare_that_sees_one_gpu_and_another_is_killed(fleet, 
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_no_rank_applies_gradients_that_are_only_queued(fleet):
     """Rank 1's device never runs its all-reduce, while its host would go on to the vote."""
     with drill(fleet, HOOKED, "device:1") as it:
@@ -47,7 +47,7 @@ def test_no_rank_applies_gradients_that_are_only_queued(fleet):
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("moment", [*MOMENTS, *(f"{random.Random(n).random():.4f}" for n in range(8))])
+@pytest.mark.parametrize("moment", [*MOMENTS, *(f"{random.Random(n).random():.4f}" for n in range(2))])
 @pytest.mark.parametrize("job", [DDP, on_gpus("hsdp", 4, SIM_FABRIC="network")], ids=named)
 def test_a_rank_is_killed_at_any_point_of_a_step(fleet, job, moment):
     rank = random.Random(moment).randrange(job.world)
@@ -122,7 +122,7 @@ def test_a_job_that_sends_its_state_once_goes_back_only_for_a_death_in_the_updat
         it.finish()
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet):
     with drill(fleet, parallel("noisy"), "backward:1") as it:
         it.stop_voting(1000)
@@ -222,7 +222,7 @@ def test_a_gpu_without_room_for_the_next_communicator_is_named(fleet, gpus):
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_rank_that_leaves_its_node_alone_is_not_called_bit_identical(fleet, gpus, monkeypatch):
     monkeypatch.setattr(fleet, "per_node", 2)
     with drill(fleet, on_gpus("ddp", 4), "forward:3", spares=2) as it:

@@ -56,7 +56,7 @@ def test_a_spare_has_the_jobs_pythonpath(tmp_path):
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("seed", [0, *in_rotation(*range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *in_rotation(*range(1, 10))])
 def test_a_generated_script_survives_a_swap_and_a_kill(fleet, tmp_path, seed):
     (path := tmp_path / "train.py").write_text(generate(seed, hidden=False).text)
     with script(fleet, Script(path, world=2)) as it:

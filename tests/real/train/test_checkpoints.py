@@ -149,7 +149,7 @@ def test_a_node_gets_all_keys_only_if_the_mesh_has_changed(fleet: CheckpointFlee
         assert counts[4:] == [4] * 4 * (before != after)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("how", ["collapsed", "unlike"])
 def test_restore_falls_back_to_the_last_good_checkpoint(fleet: CheckpointFleet, how: str) -> None:
     with drill(fleet, Job("spoilt", (how,), script="spoilt.py"), spares=0) as it:
@@ -221,6 +221,7 @@ def test_a_hung_checkpoint_server_stalls_training_once_and_is_reported(fleet: Ch
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_escrow(
     fleet: CheckpointFleet,
 ) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from gridagent.train.transport.pieces import CHUNK_BYTES
 from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
-from support.marks import in_full
+from support.marks import in_rotation
 
 HASH = ("does not match the source's hash",)
 NO_MOMENT = ("optimizer/0/exp_avg (optimizer)", "not in the manifest")
@@ -48,7 +48,8 @@ def aborts(fleet: TrainingFleet, run: Run, damage: str, named: tuple[str, ...]) 
     assert report.reason
 
 
-@pytest.mark.parametrize("kind", ["ddp", *in_full("wide", "fsdp")])
+@pytest.mark.matrix
+@pytest.mark.parametrize("kind", ["ddp", *in_rotation("wide", "fsdp")])
 def test_each_damage_is_found_and_then_a_swap_succeeds(trained: TrainingFleet, kind: str) -> None:
     run = trained.start(Job(kind, steps=HANDOVER_STEPS * (len(DAMAGE[kind]) + 1)))
     for damage, named in DAMAGE[kind].items():

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from support.fleets.fleet import Job, TrainingFleet, assert_same
 from support.fleets.forkserver import JOBS
 
@@ -11,6 +13,7 @@ SEED = "torch.manual_seed(100 + rank)"
 LOOP = "    for batch in session.batches(loader):"
 
 
+@pytest.mark.matrix
 def test_the_guides_script(trained: TrainingFleet, tmp_path: Path) -> None:
     text = GUIDE.read_text()
     script = tmp_path / "train.py"

@@ -47,7 +47,7 @@ def recover(it: Drill, rank: int, **request_fields: object) -> None:
     assert plan.bit_identical != ("shrink" in request_fields), str(plan.blockers)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_c10d_with_restarts_keeps_siblings_and_its_rendezvous_host(fleet: LaunchedFleet) -> None:
     with launch(fleet, c10d(RESTARTS), (1, 2), "no-python", spares=3) as it:
         with pytest.raises(Refused, match=r"serves the c10d .*`torchrun --nnodes 2 .*--node-rank") as refused:

@@ -50,7 +50,7 @@ def test_a_restart_of_ranks_with_a_session_runs_in_the_warm_processes():
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("script", ["ddp", "fsdp", "trainer", "plain"])
+@pytest.mark.parametrize("script", ["fsdp", "trainer", "plain"])  # the demo runs "ddp"
 def test_every_fault(script):
     rng = Random(4)
     with restart_fleet(spares=2, script=script, kind=Ranks) as fleet:

@@ -110,6 +110,7 @@ def test_without_auto_resume_a_script_with_a_handler_decides_after_the_checkpoin
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_checkpoint_now_needs_no_schedule_and_training_goes_on(crashing) -> None:
     with drill(crashing, Job("ddp", world=2), spares=0) as it:
         for _ in range(2):

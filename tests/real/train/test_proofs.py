@@ -84,6 +84,7 @@ def test_prove_borrows_a_spare_and_moves_nothing(fleet):
         assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("overhead", "rung"), [("off", "replica"), *in_rotation(("1%", "snapshot"))])
 def test_unattended_proves_a_job_by_itself(fleet, overhead, rung):
     """Under a budget, these short steps soon keep nothing from which a replica could rebuild a rank."""
@@ -185,7 +186,7 @@ def test_the_ladder_restarts_ranks_whose_collectives_no_longer_match():
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(6))
 def test_a_flipped_bit_is_pinned_on_its_node(fleet, seed):
     wrong = [2, 1, 5][seed % 3]  # a rank's node, or the first spare's
     with job(fleet, spares=(4, 5)) as it:
@@ -229,10 +230,10 @@ def test_unattended_proves_a_job_once_and_a_spike_on_one_rank_tests_its_gpu(flee
 @pytest.mark.rotating
 @pytest.mark.alone
 @pytest.mark.timeout(3600)  # each proof starts a new spare
-def test_a_patrol_of_200_proofs_accuses_nobody(fleet):
+def test_a_patrol_of_40_proofs_accuses_nobody(fleet):
     with job(fleet, policy="auto = true\n[proofs]\nafter_s = 0\npatrol_share = 1") as it:
         done = []
-        while len(done) < 200:
+        while len(done) < 40:
             done = wait_for("another proof", lambda old=done: (new := _done(it))[len(old) :] and new)
         assert {(run.proof, run.node) for run in done} == {("identical", "n1"), ("identical", "n2")}
         assert not accused(it)

@@ -129,7 +129,6 @@ def disturbed(job):
     return ends
 
 
-@pytest.mark.matrix
 def test_replicas_that_were_late_or_replaced_end_equal(launch):
     disturbed(launch(3))
 

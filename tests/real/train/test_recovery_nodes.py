@@ -50,6 +50,7 @@ def test_the_agent_of_the_dead_rank_restarts(crashing: CrashFleet) -> None:
         assert_same(run, run.finish(), control)
 
 
+@pytest.mark.matrix
 def test_an_unreachable_node_is_recovered_only_with_assume_dead(crashing: CrashFleet) -> None:
     """Its agent is gone too, so it cannot report how the rank was launched."""
     control = crashing.control(JOB)

@@ -24,6 +24,7 @@ def log(run: Run, rank: int) -> str:
     return Path(run.folder, f"rank-{rank}.log").read_text()
 
 
+@pytest.mark.matrix
 def test_without_an_agent_a_script_runs_as_before_with_one_warning(trained: TrainingFleet) -> None:
     run = trained.start_alone(Job("ddp"))
     assert_same(run, run.finish(), trained.control(run.job))
@@ -174,6 +175,7 @@ def test_a_source_that_nobody_releases_ends_by_itself(trained: TrainingFleet) ->
     assert_same(run, run.finish(), trained.control(run.job))
 
 
+@pytest.mark.matrix
 def test_the_damage_variable_is_ignored_without_allow_damage(trained: TrainingFleet) -> None:
     """GRIDAGENT_DAMAGE is set, but the agent was not started to allow damage."""
     agent = trained.node(2)

@@ -84,6 +84,7 @@ def test_a_standby_survives_another_swap_and_replaces_a_lost_node(crashing: Cras
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: CrashFleet) -> None:
     with drill(crashing, Job("ddp"), spares=2) as it:
         home, job = it.home.state, it.run.name

@@ -21,6 +21,7 @@ from support.programs import need
 FOUR = Job("ddp", world=4)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", [0, *in_rotation(*range(1, 13))])
 def test_each_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
     """A kernel timer kills one rank after the other, each at a random fraction of a step."""
@@ -99,6 +100,7 @@ def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, par
         assert it.finish() == 0
 
 
+@pytest.mark.matrix
 def test_a_frozen_process_is_fenced_and_its_rank_stays_on_the_node(crashing: CrashFleet) -> None:
     with drill(crashing, FOUR, spares=0) as it:
         it.park(2)
