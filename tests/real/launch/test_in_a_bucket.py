@@ -25,7 +25,6 @@ from support.fleets.one_line import (
     Training,
     Workstation,
 )
-from support.marks import in_rotation
 from support.services.azurite import azurite
 from support.services.seaweedfs import BUCKET, Server, seaweedfs
 
@@ -122,9 +121,7 @@ def test_a_job_loses_a_rank_its_leader_and_all_nodes_and_has_torchruns_losses(
     first[0].lose()
     training.advances()
     assert host_of(machine) in first[1:]
-    wait_for(
-        "both are over", lambda: [f["outcome"] for f in machine.data("digest")["faults"]] == ["recovered"] * 2
-    )
+    machine.has_recovered(2)
 
     reached = training.step()
     wait_for("a later checkpoint is in the bucket", lambda: stored_step(machine) > reached)
@@ -176,10 +173,7 @@ def test_a_bucket_that_hangs_stops_neither_training_nor_a_recovery_and_holds_one
 
 @pytest.mark.parametrize(
     ("wrong", "text"),
-    [
-        ("secret", "access is denied"),
-        *in_rotation(("bucket", "cannot use s3://other"), ("address", "Check its address")),
-    ],
+    [("secret", "access is denied"), ("bucket", "cannot use s3://other"), ("address", "Check its address")],
 )
 def test_a_wrong_credential_bucket_or_address_gets_one_message(machine, wrong, text) -> None:
     training = Training(machine.folder, COUNTER, 1)

@@ -49,7 +49,6 @@ def test_a_mistake_in_the_folders_policy_is_named_with_its_file(machine) -> None
     assert "atuo" in line
 
 
-@pytest.mark.rotating
 def test_nodes_that_share_no_folder_and_name_no_master_each_name_the_one_that_is_missing(machine) -> None:
     Training(machine.folder, COUNTER, 2)
     flags = ("--nnodes=2", "--rdzv-conf=join_timeout=1")
@@ -60,7 +59,6 @@ def test_nodes_that_share_no_folder_and_name_no_master_each_name_the_one_that_is
         assert "share that folder" in line
 
 
-@pytest.mark.rotating
 def test_nodes_with_different_flags_say_which(machine) -> None:
     Training(machine.folder, COUNTER, 2)
     flags = ("--nnodes=1", "--spares=1")

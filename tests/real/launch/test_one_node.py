@@ -93,11 +93,10 @@ def test_a_job_outlives_its_only_runner(machine) -> None:
     training.advances()
     wait_for("the controller knows the launch", lambda: has_roster(training))
     os.kill(launcher.pid_of("gridagent exec"), signal.SIGKILL)
-    launcher.says("all ranks were restarted")
+    machine.has_recovered(1)
     training.advances()
-    training.stop_soon()
+    training.stop_now()
     assert launcher.status() == 0
-    assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
 
 
 @pytest.mark.rotating
@@ -133,7 +132,7 @@ def test_a_crash_behind_tee_is_recovered_and_rank_0s_last_line_runs(machine, tmp
     training.advances()
     training.stop_soon()
     assert launcher.status() == 0
-    assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
+    machine.has_recovered(1)
     assert (machine.folder / "uploaded").read_text() == "out/digests-0.json\n"
     page_shows("train/containers.md", launcher.log)
     assert [(job["name"], job["outcome"]) for job in machine.data("jobs")] == [("run", "finished")]
@@ -158,7 +157,7 @@ def test_a_kill_a_hang_and_a_preemption_change_no_loss(machine, tmp_path, script
     training.stop_soon()
     assert again.status() == 0
     assert "it continues its start 1" in again.log
-    assert "digest: 2 faults in 1 job, all recovered without a person" in again.log
+    machine.has_recovered(2)
     if script != PLAIN:
         assert [row[0] for row in training.rows(0)].count(last) == 1  # the preemption has lost no step
     training.check_against_torchrun(tmp_path / "reference")
@@ -238,10 +237,10 @@ def test_two_jobs_in_one_folder_are_apart(machine) -> None:
     os.kill(second.pid(0), signal.SIGKILL)
     second.advances()
     assert [len(machine.data("--context", name, "incidents", "--all")) for name in names] == [0, 1]
-    first.stop_soon()
+    first.stop_now()
     assert launchers[0].status() == 0
     second.advances()
-    second.stop_soon()
+    second.stop_now()
     assert launchers[1].status() == 0
 
 
@@ -257,10 +256,10 @@ def test_the_job_outlives_its_agent_and_its_controller_and_is_protected_again(ma
     training.advances(20)
     assert training.pid(0) == before
     os.kill(before, signal.SIGKILL)
+    machine.has_recovered(1)
     training.advances()
-    training.stop_soon()
+    training.stop_now()
     assert launcher.status() == 0
-    assert "digest: 1 fault in 1 job, recovered without a person" in launcher.log
 
 
 def test_without_its_controller_the_job_trains_on_says_so_and_ends_at_the_first_fault(machine) -> None:

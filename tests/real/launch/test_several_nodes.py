@@ -195,4 +195,4 @@ def test_a_rank_goes_on_with_its_last_work_although_a_finished_node_has_gone(mac
     (machine.folder / "exported").touch()
     assert [launcher.status() for launcher in (first, *others)] == [0] * (1 + spares)
     assert (machine.folder / "starts").read_text() == "0\n"
-    assert "digest: no faults\n" in first.log
+    assert machine.data("digest")["faults"] == []

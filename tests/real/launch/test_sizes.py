@@ -74,7 +74,7 @@ def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     if "lightning" in script:
         assert os.listdir(machine.folder / "out" / "lightning_logs") == ["version_0"]
     training.check_same_training(tmp_path / "reference")
-    assert "1 fault in 1 job, recovered without a person" in nodes[0].log
+    machine.has_recovered(1)
     assert "train ran on fewer ranks" in nodes[0].log
     assert "zero" in script or any("train grows onto " in one.log for one in nodes)
     assert machine.data("digest")["waiting"] == []
@@ -95,7 +95,7 @@ def test_lightning_counts_its_batches_for_the_size_at_which_it_continues(machine
     training.trains_on(2)
     training.stop_soon()
     assert nodes[0].status() == 0
-    assert "1 fault in 1 job, recovered without a person" in nodes[0].log
+    machine.has_recovered(1)
     training.check_same_training(tmp_path / "reference")
 
 
