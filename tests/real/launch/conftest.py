@@ -4,8 +4,17 @@ from collections.abc import Iterator
 
 import pytest
 
+from support.ci import rotation
 from support.fleets import reference_run
 from support.fleets.one_line import NO_WARM_PYTHON, Workstation, workstation
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """A case marked `seldom` takes only every fifth of its turns."""
+    if (turn := config.getoption("--turn")) is not None:
+        seldom = {item.nodeid for item in items if item.get_closest_marker("seldom")}
+        left_out = {case for case in seldom if not rotation.is_due(case, turn // rotation.TURNS)}
+        items[:] = [item for item in items if item.nodeid not in left_out]
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import Workstation
 from support.fleets.planting import without_adapters
 from support.fleets.reference_run import run_reference, torchrun_line
-from support.marks import in_full, in_rotation
 
 #: Its validation loss is best early on, and then has the scheduler lower the rate in every epoch.
 SCRIPT = """\
@@ -86,9 +85,8 @@ def undisturbed(folder: Path, ranks: int) -> dict:
     return result_in(folder)
 
 
-@pytest.mark.parametrize(
-    ("ranks", "has_adapter"), [*in_full((1, True)), *in_rotation((2, True), (1, False), (2, False))]
-)
+@pytest.mark.rotating
+@pytest.mark.parametrize(("ranks", "has_adapter"), [(1, True), (2, True), (1, False), (2, False)])
 def test_a_stop_within_an_epoch_changes_neither_the_best_model_nor_the_weights(
     machine, tmp_path, ranks, has_adapter
 ):

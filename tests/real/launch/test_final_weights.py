@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from gridctl.cli.exits import Exit
 from support.fleets.agents import wait_for
 from support.fleets.one_line import AGREED, COUNTER, Training
-from support.marks import in_full, in_rotation
+from support.marks import in_rotation
 
 TWO = "--nproc-per-node=2"
 BASE_BYTES = 36 * 1025 * 1024 * 4
@@ -27,7 +27,8 @@ def assert_same(one: Path, other: Path) -> None:
     torch.testing.assert_close(load_file(one), load_file(other), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("level", [*in_full("live"), *in_rotation("checkpoint")])
+@pytest.mark.rotating
+@pytest.mark.parametrize("level", ["live", "checkpoint"])
 def test_a_job_diverges_continues_and_fails_in_its_last_lines(machine, tmp_path, level) -> None:
     training = Training(machine.folder, COUNTER.with_name("frozen_base.py"), 2)
     flags = (TWO, f"--protect={level}")

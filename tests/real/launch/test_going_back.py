@@ -71,7 +71,7 @@ def check_final_state(machine: Workstation, training: Training, kind: str) -> No
         }
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(machine) -> None:
     training, run = killed(machine, "change")
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
