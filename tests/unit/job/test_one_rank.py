@@ -7,7 +7,7 @@ import pytest
 from gridagent.job.decide import decide
 from gridagent.job.status import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.job.timeouts import NOTICE_DELAY_S, RANKS_SILENT_S
-from gridagent.job.view import JobView
+from gridagent.job.view import JobView, OneRank, RankEnd
 from gridagent.runner.placement.followed_rank import FollowedRank
 from gridagent.runner.placement.notices import Ended, Holding
 
@@ -81,3 +81,40 @@ def test_a_rank_that_was_dropped_ends_as_the_others_do():
     assert followed.status(21.0) is None
     followed.on_notice(Ended(0), 22.0)
     assert followed.status(22.0) == 0
+
+
+NOW_S = 1000.0
+#: By now the notice of a successor would have come.
+A_WHILE_AGO_S = NOW_S - NOTICE_DELAY_S - 1
+LONG_AGO_S = A_WHILE_AGO_S - HOLD_S
+KILLED = RankEnd(-9, A_WHILE_AGO_S, is_recoverable=True)
+REPLICA = {"is_quorum": True}
+#: The rank's end, what else is known, and the worker's status. None: it waits.
+CASES = {
+    "finished": (RankEnd(0, NOW_S), {}, 0),
+    "given up waiting": (RankEnd(75, NOW_S), {}, 75),
+    "only assumed to have given up": (RankEnd(75, NOW_S), {"is_silent": True}, None),
+    "failed, and a notice may be on its way": (RankEnd(3, NOW_S), {}, None),
+    "failed for good": (RankEnd(3, A_WHILE_AGO_S), {}, 3),
+    "it runs on after another rank has finished": (None, {"others_status": 0}, None),
+    "moved, and its successor is awaited": (RankEnd(76, A_WHILE_AGO_S), {}, None),
+    "moved, and no successor has come": (RankEnd(76, LONG_AGO_S), {}, 75),
+    "killed long ago, and the others still run": (
+        RankEnd(-9, LONG_AGO_S, True),
+        {"others_alive_s": NOW_S},
+        None,
+    ),
+    "killed, and another rank has finished without it": (KILLED, {"others_status": 0}, -9),
+    "adopted, and the others have failed": (None, {"is_adopted": True, "others_status": 3}, 3),
+    "a replica has finished": (RankEnd(0, NOW_S), REPLICA, 0),
+    "a dead replica waits for the others": (KILLED, REPLICA, None),
+    "a dead replica, and the others are dead too": (KILLED, REPLICA | {"are_others_dead": True}, -9),
+    "a dead replica, and the others have long been silent": (RankEnd(3, LONG_AGO_S), REPLICA, 3),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_a_worker_exits_once_its_rank_cannot_come_back(case):
+    end, fields, status = CASES[case]
+    decision = decide(JobView(rank=OneRank(end=end, hold_s=HOLD_S, **fields)), NOW_S)
+    assert (decision.status if decision.is_end else None) == status
