@@ -122,6 +122,26 @@ CASES = {
         {},
         75,
     ),
+    "a rank has finished, but its runner was told to requeue": (
+        [node(exits=[RunnerExit(75, True, False)])],
+        {},
+        75,
+    ),
+    "a rank was killed at the end, beside a spare that never ran": (
+        [node(exits=[FINISHED], attempt=1, cut_short_attempt=1), node(idle=1)],
+        {},
+        75,
+    ),
+    "a lost node blocks the ranks, beside a spare": (
+        [node(busy=1, is_suspended=True), node(idle=1)],
+        UNPROTECTED | {"unreplaced": [node(busy=1)]},
+        75,
+    ),
+    "a node has left with a rank and a spare": (
+        [node(busy=1)],
+        UNPROTECTED | {"unreplaced": [node(exits=[RunnerExit(0, False, True), TERMINATED], has_left=True)]},
+        75,
+    ),
     "a spare has seen the training end": ([node(exits=[RunnerExit(0, False, False)])], {}, 0),
     "a failure may be due to a node that is not heard": (
         [node(**HAS_FAILED), node(busy=1)],
@@ -218,9 +238,15 @@ def test_only_a_stalled_job_that_no_controller_has_seen_ends_for_a_lost_node() -
     assert status_by([node(idle=1)], lost=lost) == 75
     assert status_by([node(busy=1, failure=(1.0, 1))], lost=lost) == 75
     assert status_by([node(busy=1)], lost=lost) is None
-    assert status_by([node(idle=1, has_roster=True)], lost=lost) is None
+    assert status_by([node(idle=1, has_roster=True), node(idle=1)], lost=lost) is None
     assert status_by([node(busy=1, failure=(1.0, 1))], lost=[(node(idle=1), FIRST_ROSTER_S + 1)]) is None
     assert status_by([node(idle=1)], lost=[(node(busy=1), FIRST_ROSTER_S - 1)]) is None
+
+
+def test_the_lost_node_of_the_newest_attempt_is_named() -> None:
+    lost = [(Member(name=f"n{at}", position=at, busy=1, attempt=at), FIRST_ROSTER_S + 1) for at in (0, 1)]
+    decision = decide(JobView(nodes=Nodes(live=[node(idle=1)], world_size=2, lost=lost)), 0.0)
+    assert decision.why.startswith("n1 was lost")
 
 
 @pytest.mark.parametrize(
@@ -317,6 +343,7 @@ def test_a_job_pauses_only_if_all_its_ranks_are_seen_and_one_may_pause() -> None
     assert not is_pausing([pausing, node(busy=1)])
     assert not is_pausing([node(sound=2)])
     assert not is_pausing([])
+    assert is_pausing([node(sound=1, pauses_of=1)])
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from gridagent.job.view import (
     Watched,
 )
 from gridagent.wire.heartbeats import Stop
-from gridagent.wire.rulings import Evidence, Ground
+from gridagent.wire.rulings import Action, Evidence, Ground
 from gridagent.wire.runner import FolderNews, Peer, PeerReport
 
 NOW_S, HOLD_S = 1000.0, 600.0
@@ -392,6 +392,8 @@ def test_a_controller_acts_only_on_a_fault_that_still_holds() -> None:
     assert (outcome(fault=holds), outcome(fault=is_past)) == (Verdict.RESTART, Verdict.GO_ON)
     assert outcome(fault=holds, given_up_status=75) == 75
     assert outcome(fault=is_past, given_up_status=75) is Verdict.GO_ON
+    # The journal must say which action was called off.
+    assert decide(JobView(fault=is_past, given_up_status=75), NOW_S).ruling.action is Action.END
 
 
 def test_only_the_scripts_failure_and_a_cancel_keep_a_job_from_its_requeue() -> None:
