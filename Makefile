@@ -81,7 +81,7 @@ resumable = $(if $(RESUME),mkdir -p "$(RESUME)" && { $(1) --resume="$$(cd "$(RES
 # torchao's cases run apart, since transformers imports it wherever it finds it.
 matrix-cases: matrix-tools
 	$(call resumable,$(PYTEST) -m "matrix and not alone" $(ROTATION) $(RECORDING) $(ARGS))
-	$(call resumable,PYTHONPATH="$(CURDIR)/.venv/torchao" $(PYTEST) -m matrix -k of_torchao $(ARGS)) || [ $$? = 5 ]
+	$(call resumable,PYTHONPATH="$(CURDIR)/.venv/torchao" $(PYTEST) -m matrix -k of_torchao $(ROTATION) $(ARGS)) || [ $$? = 5 ]
 	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
 
 matrix-examples: .venv/ready

@@ -4,19 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.ci import rotation
 from support.fleets import reference_run
 from support.fleets.one_line import NO_WARM_PYTHON, Workstation, workstation
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """A case marked `seldom` takes only every fifth of its turns."""
-    if (turn := config.getoption("--turn")) is not None:
-        seldom = {item.nodeid for item in items if item.get_closest_marker("seldom")}
-        cycle = turn // rotation.TURNS
-        # Under their own names, the cases of one turn would all be due in the same cycle.
-        left_out = {case for case in seldom if not rotation.is_due(f"seldom {case}", cycle)}
-        items[:] = [item for item in items if item.nodeid not in left_out]
 
 
 @pytest.fixture

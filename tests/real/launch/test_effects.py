@@ -103,7 +103,6 @@ def test_a_job_is_one_run_through_a_stop_and_a_restart(machine, kind) -> None:
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.seldom
 def test_and_through_a_proof_a_swap_and_a_kill(machine, kind) -> None:
     training = Training(machine.folder, TRACKED, 2)
     nodes = [machine.node(rank, "--nnodes=2", "--spares=1", command=(*COMMAND, kind)) for rank in range(3)]

@@ -154,7 +154,6 @@ def claim(record_property, row: str, note: str = "", columns=("restart", "swap",
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("name", LINES)
-@pytest.mark.seldom
 def test_a_swap_a_preemption_and_a_restart_change_no_loss(name, tmp_path, record_property) -> None:
     line = LINES[name]
     claim(record_property, line.row, line.note)

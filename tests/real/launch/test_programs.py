@@ -105,7 +105,6 @@ def ranks_after(machine: Workstation, steps: int) -> list[dict]:
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.seldom
 def test_a_swap_a_preemption_and_a_restart_leave_the_same_model(name, tmp_path, record_property) -> None:
     program = PROGRAMS[name]
     command = tuple(program.command.split())

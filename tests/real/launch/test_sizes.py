@@ -51,7 +51,6 @@ def has_checkpoint(machine: Workstation) -> None:
         "with_lightning zero2",
     ],
 )
-@pytest.mark.seldom
 def test_a_job_goes_from_four_nodes_to_two_and_back_and_trains_the_same(
     machine, tmp_path, monkeypatch, script
 ) -> None:
@@ -121,7 +120,6 @@ def is_far_past_its_checkpoint(machine: Workstation, training: ResizedTraining) 
     "script",
     ["own_loop ddp 1", "own_loop fsdp 1", "own_loop hsdp 1", "with_trainer", "with_lightning zero2"],
 )
-@pytest.mark.seldom
 def test_a_smaller_job_resumes_from_its_snapshots(machine, tmp_path, monkeypatch, script) -> None:
     training = training_of(script, machine, monkeypatch)
     (machine.folder / ".gridctl/policy.toml").write_text(RARE_CHECKPOINTS)

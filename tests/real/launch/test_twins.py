@@ -37,14 +37,12 @@ def check_seed(seed: int, folder: Path, *flags: str) -> None:
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.seldom
 def test_a_seed_has_an_equal_twin(tmp_path, seed) -> None:
     check_seed(seed, tmp_path)
 
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("seed", WITH_FAULTS)
-@pytest.mark.seldom
 def test_after_faults_at_each_level_a_twin_is_equal_and_has_lost_no_file(tmp_path, seed) -> None:
     check_seed(seed, tmp_path, "--faults")
 

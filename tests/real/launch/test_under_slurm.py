@@ -128,7 +128,6 @@ def test_one_batch_script_outlives_every_fault_with_the_undisturbed_losses(tmp_p
 @pytest.mark.rotating
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("script", ["with_trainer", "own_loop fsdp 1"])
-@pytest.mark.seldom
 def test_without_a_spare_the_job_goes_on_two_nodes_and_returns_to_four(tmp_path, script) -> None:
     name, *arguments = script.split()
     line = f"srun --no-kill gridctl launch --nnodes 2:4 -- python train.py {' '.join(arguments)}"
