@@ -76,7 +76,7 @@ def test_any_cut_or_changed_byte_is_reported_as_such(tmp_path: Path, monkeypatch
         assert not list((tmp_path / "home").iterdir())
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_keyrings_keys_reach_another_machine_through_a_backup_from_cron(tmp_path: Path) -> None:
     def on(machine: dict[str, str], home: str, *words: str) -> str:
         done = run(list(words), machine | {"GRIDCTL_HOME": str(tmp_path / home)}, PASSPHRASE)
@@ -108,7 +108,7 @@ def test_the_keyrings_keys_reach_another_machine_through_a_backup_from_cron(tmp_
         on(other, "new", "init", "--renew-issuer")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_older_backup_repeats_no_work_and_undoes_no_revocation(tmp_path: Path) -> None:
     with closing(CrashFleet(1)) as fleet:
         old, new, node, authority = fleet.home(), Home.at(fleet.root / "new"), fleet.node(1), fleet.authority

@@ -85,7 +85,7 @@ def test_a_restored_home_exports_and_resumes_a_checkpoint_that_is_newer_than_its
         is_identical(it, checkpoint.step)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_an_export_reads_any_tier_and_leaves_nothing_if_it_fails(
     fleet: CheckpointFleet, tmp_path: Path
 ) -> None:

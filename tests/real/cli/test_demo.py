@@ -17,7 +17,7 @@ import pytest
 from gridctl.cli.exits import Exit
 from gridctl.demo import DemoError, fleet, recording
 from support.fleets.swap_fleet import wait_for
-from support.marks import first_in_ci
+from support.marks import first_in_ci, in_rotation
 
 DEADLINE_S = 400.0
 
@@ -54,7 +54,7 @@ def folder() -> Iterator[Path]:
     shutil.rmtree(path, ignore_errors=True)
 
 
-@pytest.mark.parametrize("is_tiny", first_in_ci(True, False), ids=["tiny", "as shipped"])
+@pytest.mark.parametrize("is_tiny", [True, *in_rotation(False)], ids=["tiny", "as shipped"])
 def test_the_demo_swap_is_bit_identical(folder: Path, is_tiny: bool) -> None:
     variables = {"GRIDCTL_DEMO_STEP_S": "0.2"} if is_tiny else {}
     child = demo(folder, "--yes", "--reason", "a test", "-o", "json", **variables)
@@ -243,7 +243,7 @@ def assert_only_the_script_is_left(folder: Path) -> None:
     assert (left_over(folder), os.listdir(folder)) == ([], ["train.py"])
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_your_own_script_is_bit_identical(folder: Path) -> None:
     child = own_script(folder, f"import os\n{SEEDS}{RESUMES}")
     output, narration = child.communicate(timeout=DEADLINE_S)

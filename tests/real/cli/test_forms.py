@@ -19,7 +19,7 @@ from gridctl.cli.page import to_full_builtins
 from gridctl.home import Home
 from support.fleets.command_line import data
 from support.fleets.swap_fleet import SwapFleet, parked, swap_fleet, training
-from support.marks import first_in_ci
+from support.marks import in_rotation
 
 BECAUSE = ["--yes", "--reason", "a test"]
 #: Commands that need no name from the fleet.
@@ -133,7 +133,7 @@ def maintenance_commands(fleet: SwapFleet, all_forms: Callable[..., None]) -> No
         all_forms(command)
 
 
-@pytest.mark.parametrize("is_whole", first_in_ci(False, True), ids=["in turn", "all"])
+@pytest.mark.parametrize("is_whole", [False, *in_rotation(True)], ids=["in turn", "all"])
 def test_every_command_prints_real_values_in_every_format(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_whole: bool
 ) -> None:

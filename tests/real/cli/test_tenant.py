@@ -49,7 +49,7 @@ def test_a_spare_of_another_tenant_is_refused() -> None:
         assert "n3 belongs to tenant zeta" in no.stderr
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_job_stays_in_its_tenants_domain_and_loads_only_what_it_may(crashing: CrashFleet) -> None:
     last = f"n{len(crashing.agents)}"
     with drill(crashing, Job(world=3, options=("--tenant", "zeta"))) as it:

@@ -37,7 +37,7 @@ def start_demo_job(fleet: SwapFleet) -> None:
         )
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_goodput_agrees_with_the_scripts_clock() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

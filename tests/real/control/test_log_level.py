@@ -39,7 +39,7 @@ def phases(lines, party):
     return [found[1] for *_, text in lines if (found := re.search(f"{party} is in phase ([A-Z]+)", text))]
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_swap_shows_its_phases_in_the_log_of_each_process(monkeypatch):
     with swap_fleet() as fleet:
         with monkeypatch.context() as verbose:

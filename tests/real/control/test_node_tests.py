@@ -51,7 +51,7 @@ def fleet_of(policy=POLICY, spares=0, **attributes):
     return restart_fleet(policy, spares, kind=type("Fleet", (CheckedFleet,), attributes))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_person_tests_idle_nodes_and_the_one_without_a_network_is_quarantined():
     with fleet_of("", variables={"n2": {"GLOO_SOCKET_IFNAME": "unplugged0"}}) as fleet:
         done = fleet.cli("prove", "--node", "n[1-3]", *AGREED, "-o", "json")

@@ -61,7 +61,7 @@ def console_shows(fleet: Day, header: str) -> str:
     return asyncio.run(look())
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_every_screen_tells_the_same_day():
     with restart_fleet(spares=1, script="ddp", kind=Day) as fleet:
         home, history = fleet.home.state, History(fleet.home.journal)

@@ -84,7 +84,7 @@ def quarantined(site: Site) -> dict[str, str]:
     return {case["node"]: case["reason"] for case in site.data("quarantine", "list")}
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_lost_node_is_tested_once_and_refilled_unless_it_fails_or_a_person_has_it(site: Site) -> None:
     park(site, "n1")
     site.do("cordon", "n3")

@@ -225,7 +225,7 @@ def test_torchrun_outlives_a_replaced_and_a_missing_replica():
             launcher.wait(PATIENCE_S)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_the_demo_replaces_a_replica_and_replays_the_run():
     argv = [sys.executable, "-m", "gridctl", "demo", "--quorum", "-o", "json"]
     report = json.loads(subprocess.run(argv, stdout=subprocess.PIPE, check=True, timeout=900).stdout)

@@ -209,7 +209,7 @@ class PodNodes(RestartFleet):
         """The last pod is the spare."""
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_pods_survive_a_crash_and_the_loss_of_index_0():
     with restart_fleet(spares=1, kind=PodNodes) as fleet:
         port, script = str(free_port()), [*LOCKSTEP, str(fleet.folder)]

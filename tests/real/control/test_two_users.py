@@ -74,6 +74,7 @@ def swap(client: Client, user: User) -> Job:
     return job
 
 
+@pytest.mark.rotating
 def test_each_rank_moves_to_a_spare_of_its_own_user() -> None:
     with open_fleet(SwapFleet) as fleet:
         for name in ("n1", "n2", "n3"):

@@ -52,6 +52,7 @@ def test_invitations_approvals_and_revocations_outlast_the_leader(server: Postgr
             assert [r.actor for r in trio.records() if r.data.get("what") == "thaw"] == ["ann"]
 
 
+@pytest.mark.rotating
 def test_a_swap_is_followed_to_its_end_under_the_next_leader(server: Postgres) -> None:
     with closing(CrashFleet(nodes=5)) as fleet, drill(fleet, Job("ddp"), spares=0) as it:
         it.run.pace(0.2)

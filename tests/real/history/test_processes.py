@@ -74,7 +74,7 @@ def append(log: Journal, number: int) -> None:
         log.append("incident", "x", {"incident": f"i{number}", "state": state, "text": "y" * 200})
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Path) -> None:
     place = HistoryPaths.for_home(Home.at(tmp_path), Retention())
     done = tmp_path / "done"

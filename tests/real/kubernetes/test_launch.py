@@ -137,6 +137,7 @@ def job(cluster: Cluster, tmp_path: Path) -> Iterator[LaunchedJob]:
     made.kubectl("delete", "job", "lm", "--cascade=foreground", "--ignore-not-found")
 
 
+@pytest.mark.rotating
 def test_a_deleted_pod_a_killed_pod_and_the_controllers_pod_are_replaced(job) -> None:
     training = job.start(COUNTER)
     training.advances()

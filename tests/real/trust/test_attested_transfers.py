@@ -110,7 +110,7 @@ def test_a_replayed_quote_is_refused_and_an_attested_spare_takes_the_rank(fleet)
         assert it.finish() == 0
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_six_failures_are_refused_with_their_causes_and_the_next_spare_takes_the_rank(fleet) -> None:
     tpm = fleet.tpms.by_name["n3"]
     with training(fleet, 3, 5) as it:

@@ -97,7 +97,7 @@ def test_every_request_needs_the_token(server: Server) -> None:
     asyncio.run(ask())
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_no_console_process_outlives_the_server(server: Server, number: int) -> None:
     async def connect_and_signal() -> list[int]:

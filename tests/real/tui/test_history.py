@@ -130,7 +130,7 @@ def home(
         yield laptop(fleet.home, tmp_path / "laptop", "vic", "viewer")
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_keys_work_during_a_slow_query_and_escape_ends_its_process(home: Home, scratch: Path) -> None:
     user = User(home)
 
@@ -183,7 +183,7 @@ def test_from_a_closed_incident_to_its_report_the_audit_and_its_replay(tmp_path:
     play(user, test)
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_every_question_and_odd_results_are_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     user = User(last_week(tmp_path, monkeypatch))
     odd = "SELECT 1e308 * (range - 1) AS t_unix_s, 'nan'::DOUBLE, -1e308 a_s,"

@@ -74,7 +74,7 @@ def sit(site: Site, play: Callable[[Newcomer], Awaitable[None]]) -> None:
     asyncio.run(run())
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_whole_window_by_keyboard_leaves_the_job_bit_identical(monkeypatch: pytest.MonkeyPatch) -> None:
     async def play(person: Newcomer) -> None:
         await person.reads(r"j1-ddp +step +[1-9]\d* +loss +\d\S* +[▁-█]")

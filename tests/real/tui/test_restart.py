@@ -11,7 +11,7 @@ from support.fleets.console_person import sit
 from support.fleets.restarting import restart_fleet
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_a_failed_job_is_restarted_from_its_page():
     async def open_job(person):
         await person.presses("colon")

@@ -97,7 +97,7 @@ async def check_console(simulation: Simulation, run: Run) -> None:
         await person.sees("the digest's pause", lambda: pause in person.page("digest"))
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 def test_runs_digest_postmortem_queries_costs_logs_and_console_agree_on_the_swaps() -> None:
     with Simulation() as simulation, simulation.connect() as client:
         runs = client.view("runs", Run)
