@@ -7,7 +7,7 @@ from source import prose, table
 from gridctl.common.package_data import package_text
 from gridctl.model.health.actions import ACTIONS
 from gridctl.model.health.findings import SEVERITIES
-from gridctl.rules.listing import Entry, all_rows
+from gridctl.rules.listing import RuleRow, all_rows
 from gridctl.rules.tables import LevelRow, builtin
 
 _TESTS = {
@@ -68,7 +68,7 @@ def page() -> str:
     )
 
 
-def _rule(row: Entry) -> tuple[str, ...]:
+def _rule(row: RuleRow) -> tuple[str, ...]:
     return f"`{row.rule}`", prose(row.meaning), row.severity, row.preempt, f"`{row.action}`", row.when
 
 

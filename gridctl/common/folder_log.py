@@ -1,6 +1,6 @@
 """The folder of `gridctl launch` in a bucket, as a log of its changes.
 
-log/NUMBER          an `Entry`. It is created by a conditional put, and never changed
+log/NUMBER          an `LogEntry`. It is created by a conditional put, and never changed
 checkpoints/        the tier `object`, which the nodes write themselves
 output/             see `bucket_output.py`
 policy.toml, notify.toml
@@ -70,7 +70,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
     modified_unix_s: float = 0.0  #: 0: that of its entry
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class LogEntry(msgspec.Struct, frozen=True, kw_only=True):
     """What has changed since the entry before."""
 
     host: HostRecord
@@ -111,7 +111,7 @@ class FolderLog:
         self.url = url.rstrip("/")
         self.has_secret = bool(secret)
         self._seal = Seal(secret) if secret else None
-        self._last_put: tuple[int, Entry, bytes] | None = None
+        self._last_put: tuple[int, LogEntry, bytes] | None = None
         self._store = open_folder_bucket(self.url) if store is None else store
 
     def check(self) -> None:
@@ -124,12 +124,12 @@ class FolderLog:
             with contextlib.suppress(BucketError), bucket_errors(self.url):
                 self._store.delete(name)
 
-    def newest(self) -> tuple[int, Entry | None]:
+    def newest(self) -> tuple[int, LogEntry | None]:
         """Return the newest entry and its number; 0 and None in a new folder."""
         number = max(self._numbers(), default=0)
         return number, self._entry(number) if number else None
 
-    def append(self, number: int, entry: Entry) -> bool:
+    def append(self, number: int, entry: LogEntry) -> bool:
         """Create an entry, and return True; or False if somebody else has created one of that number."""
         # A second try must put the same bytes, to know them as its own.
         if not (self._last_put and self._last_put[:2] == (number, entry)):
@@ -142,7 +142,7 @@ class FolderLog:
             with bucket_errors(self.url):
                 delete_all(self._store, old)
 
-    def download(self, top: Path, number: int, entry: Entry | None) -> None:
+    def download(self, top: Path, number: int, entry: LogEntry | None) -> None:
         """Write the folder, as of this entry, into `top`. Also raises `OSError`."""
         with self._pool(_READERS) as pool:
             settings = pool.map(self._read_if_there, _SETTINGS)
@@ -166,9 +166,9 @@ class FolderLog:
             names = [found["path"].rpartition("/")[2] for batch in self._store.list("log") for found in batch]
         return [int(name) for name in names if name.isascii() and name.isdecimal()]
 
-    def _entry(self, number: int) -> Entry:
+    def _entry(self, number: int) -> LogEntry:
         try:
-            entry = msgspec.msgpack.decode(zlib.decompress(self._read(_name(number))), type=Entry)
+            entry = msgspec.msgpack.decode(zlib.decompress(self._read(_name(number))), type=LogEntry)
         except (msgspec.MsgspecError, zlib.error, FileNotFoundError) as error:
             raise BucketError(f"{self.url}/{_name(number)} is missing, or is not gridctl's") from error
         if entry.version not in (_PLAIN, _SEALED):
@@ -201,7 +201,7 @@ class FolderLog:
             raise Contended(f"{self.url} asks for another try") from None
 
 
-def _sealed(entry: Entry, seal: Seal, name: str) -> Entry:
+def _sealed(entry: LogEntry, seal: Seal, name: str) -> LogEntry:
     private = [piece for piece in entry.pieces if _PRIVATE.match(piece.path)]
     return replace(
         entry,
@@ -212,7 +212,7 @@ def _sealed(entry: Entry, seal: Seal, name: str) -> Entry:
     )
 
 
-def _opened(entry: Entry, seal: Seal, name: str) -> Entry:
+def _opened(entry: LogEntry, seal: Seal, name: str) -> LogEntry:
     secret, private = msgspec.msgpack.decode(seal.open(entry.sealed, name), type=tuple[str, list[Piece]])
     return replace(entry, host=replace(entry.host, secret=secret), pieces=entry.pieces + private, sealed=b"")
 

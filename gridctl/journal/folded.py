@@ -244,7 +244,7 @@ class FoldedState:
             if state.state == "done":
                 self.protection.take_done(plan, self.tenants.plans.get(plan_id, ""), state.who)
 
-    def _take_transfer(self, run: str, plan: Plan, state: progress.Progress) -> None:
+    def _take_transfer(self, run: str, plan: Plan, state: progress.RunProgress) -> None:
         # The fixed costs of a rehearsal's small state would pass for a slow link.
         if not is_rehearsal(plan.job) and (outcome := outcome_of(plan, state.done)):
             self._transfers[run] = outcome

@@ -12,7 +12,7 @@ from gridctl.model.plans import Plan
 from gridctl.model.records import Note, given
 from gridctl.model.recovery.proofs import VERDICTS, Proved, RankProof
 from gridctl.model.runs import Run
-from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.progress import RunProgress
 from gridctl.runbook.engine.proofs import run_proofs
 
 #: The codes with which a run ends if a warm spare shows that the job cannot move.
@@ -49,7 +49,7 @@ class ProofRecords:
         if saved := self._saved.get(job):
             self._saved_before[run] = saved
 
-    def take_ended(self, run: str, plan: Plan, progress: Progress, t_unix_s: float) -> None:
+    def take_ended(self, run: str, plan: Plan, progress: RunProgress, t_unix_s: float) -> None:
         """Fold in a run that has ended."""
         proofs, saved = run_proofs(plan, progress.steps), self._saved_before.pop(run, None)
         if plan.traits.borrows and not proofs and progress.code in _CANNOT_MOVE:

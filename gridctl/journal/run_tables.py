@@ -9,7 +9,7 @@ import msgspec
 from gridctl.model.plans import Plan
 from gridctl.model.runbooks import Runbook, traits_of
 from gridctl.model.runs import ENDS
-from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.progress import RunProgress
 
 #: Larger plans come from a release that repeated the members in every call. Unpacked, they share one list.
 _PACKED_BYTES_MAX = 16 << 20
@@ -67,10 +67,10 @@ class PlanTable(_PackedTable[Plan]):
     _decoder = msgspec.json.Decoder(Plan)
 
 
-class RunTable(_PackedTable[tuple[str, Progress]]):
+class RunTable(_PackedTable[tuple[str, RunProgress]]):
     """The plan's id and the progress of each run."""
 
-    _decoder = msgspec.json.Decoder(tuple[str, Progress])
+    _decoder = msgspec.json.Decoder(tuple[str, RunProgress])
 
 
 class PlanOutline(msgspec.Struct, frozen=True, gc=False):
@@ -122,7 +122,7 @@ class PlanOutline(msgspec.Struct, frozen=True, gc=False):
 
 
 class RunOutline(msgspec.Struct, frozen=True, gc=False):
-    """The fields by which services look for a run. They have the meaning that they have in `Progress`."""
+    """The fields by which services look for a run. They have the meaning that they have in `RunProgress`."""
 
     id: str
     plan: PlanOutline

@@ -22,7 +22,7 @@ from gridctl.rules.tables import (
 )
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class RuleRow(msgspec.Struct, frozen=True, kw_only=True):
     """A row of any table. `rule` is its name in findings."""
 
     table: str
@@ -46,7 +46,7 @@ class Use(msgspec.Struct, frozen=True, kw_only=True):
     says: str
 
 
-def xid_entry(policy: DetectPolicy, xid: int) -> Entry:
+def xid_entry(policy: DetectPolicy, xid: int) -> RuleRow:
     """Return the entry of an Xid, or the default for Xids without a row."""
     row = xid_row(policy, xid)
     table = "policy.toml" if xid in policy.overrides else "xid.tsv" if xid in policy.xids else ""
@@ -54,13 +54,13 @@ def xid_entry(policy: DetectPolicy, xid: int) -> Entry:
     return msgspec.structs.replace(entry, xid=xid)
 
 
-def all_rows(policy: DetectPolicy | None = None) -> Iterator[Entry]:
+def all_rows(policy: DetectPolicy | None = None) -> Iterator[RuleRow]:
     """Yield every row of every table, Xids first."""
     policy = policy or builtin()
     yield from (xid_entry(policy, xid) for xid in sorted(policy.xids))
     for table in (*HARDWARE_TABLES, *CLUSTER_TABLES):
         for rule in parse_table(package_text(f"rules/{table}"), Rule, table):
-            yield Entry(table=table, **msgspec.structs.asdict(rule))
+            yield RuleRow(table=table, **msgspec.structs.asdict(rule))
     for value, advice in policy.recovery.items():
         meaning = f"the driver requests: {advice.name}"
         yield _entry("recovery.tsv", f"recovery.{value}", "recovery_action_pending", "node", meaning, advice)
@@ -81,8 +81,8 @@ def all_rows(policy: DetectPolicy | None = None) -> Iterator[Entry]:
 
 def _entry(
     table: str, rule: str, kind: str, fault: str, meaning: str, row: PolicyRow | LevelRow | SourceRow
-) -> Entry:
-    return Entry(
+) -> RuleRow:
+    return RuleRow(
         table=table,
         rule=rule,
         kind=kind,

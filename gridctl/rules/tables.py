@@ -176,7 +176,7 @@ class SharedFate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     return_s: float
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class HangThresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """When a training job counts as not making progress."""
 
     hang_min_s: float
@@ -288,7 +288,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     boot: Boot
     shared_fate: SharedFate
     breaker: BreakerLimits
-    progress: Progress
+    progress: HangThresholds
     straggler: Straggler
     loss_spike: SpikeLimits
     shared_cause: SharedCause

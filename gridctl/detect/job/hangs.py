@@ -16,7 +16,7 @@ from gridctl.detect.hardware.gpu_log import suppressed
 from gridctl.detect.job.findings import job_warning
 from gridctl.detect.liveness.heartbeat import PhiAccrualDetector
 from gridctl.model.health.findings import Finding, Suppressed
-from gridctl.rules.tables import Heartbeat, Progress
+from gridctl.rules.tables import HangThresholds, Heartbeat
 
 HANG_RULE = "progress.hang"
 _JOBS_MAX = 1024
@@ -48,7 +48,7 @@ class _Job:
 class Jobs:
     """Track the progress of all jobs that report steps."""
 
-    def __init__(self, limits: Progress) -> None:
+    def __init__(self, limits: HangThresholds) -> None:
         self._limits = limits
         self._rhythm = Heartbeat(
             silent_s=limits.hang_min_s,

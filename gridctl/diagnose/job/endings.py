@@ -31,7 +31,7 @@ class Sign(msgspec.Struct):
     stamp: str = ""  #: its time, if another line has it
 
 
-class Entry(msgspec.Struct):
+class FailedProcess(msgspec.Struct):
     """A failed process in torchrun's summary."""
 
     line: Line  #: the one with the exit code
@@ -64,7 +64,7 @@ def signs_of_ending(input_text: InputText) -> Iterator[Sign]:
             yield Sign(rule_for_exit(entry.code), entry.line, entry.place, True, entry.stamp)
 
 
-def summaries(input_text: InputText) -> Iterator[Entry]:
+def summaries(input_text: InputText) -> Iterator[FailedProcess]:
     """Parse torchrun's summary. The summaries of several nodes may be interleaved."""
     opened: dict[tuple[str, int | None], dict[str, str]] = {}
     for line in log_lines(input_text, _ROOT_CAUSE, " : ", form=_SUMMARY_FORM):
@@ -76,4 +76,4 @@ def summaries(input_text: InputText) -> Iterator[Entry]:
             if field["name"] == "exitcode":
                 fields = opened.pop(launcher)
                 place = place_of(line, fields.get("host", ""), fields.get("rank", ""))
-                yield Entry(line, place, field["value"], "root" in fields, fields.get("time", ""))
+                yield FailedProcess(line, place, field["value"], "root" in fields, fields.get("time", ""))

@@ -23,7 +23,7 @@ from gridctl.model.records import Note, PlanRecord, RunRecord, StepRecord, parse
 from gridctl.model.runs import Incident, Run
 from gridctl.model.security.attestation import ATTESTED, NOT_ATTESTED
 from gridctl.runbook.engine import progress
-from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.progress import RunProgress
 
 T = TypeVar("T")
 
@@ -92,7 +92,7 @@ class _IncidentState:
         self.unread = source.unread
         self.phases = {record.seq for record in source.records if "phase" in record.data}
         self.plans: dict[str, tuple[Record, Plan]] = {}
-        incidents, found = Incidents(), dict[str, tuple[str, Progress]]()
+        incidents, found = Incidents(), dict[str, tuple[str, RunProgress]]()
         repeats = RepeatRecords()
         for record in source.records:
             try:

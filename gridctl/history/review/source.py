@@ -25,7 +25,7 @@ _MOVING = ("swap_now", "evacuate_device", "swap_in_window")
 Row = dict[str, Any]
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class JournalRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A record of the journal."""
 
     t_unix_s: float
@@ -33,7 +33,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     data: Mapping[str, Any]
 
 
-def movers(entries: Iterable[Entry], from_unix_s: float, until_unix_s: float) -> list[Mover]:
+def movers(entries: Iterable[JournalRecord], from_unix_s: float, until_unix_s: float) -> list[Mover]:
     """Return the nodes whose index changed in the period, largest change first. `entries` are in order."""
     record = FleetRecord(tables())
     before: dict[str, tuple[int, list[RiskPart]]] | None = None
@@ -238,7 +238,7 @@ class _WeekQueries:
                 found.append(_override({**row, "t_unix_s": row["moved_unix_s"]}, text))
         return found
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[JournalRecord]:
         """Return the findings, decisions and uncordons up to the end, in order."""
         sql = """
             SELECT kind, data, t_unix_s FROM events
@@ -247,7 +247,7 @@ class _WeekQueries:
             ORDER BY seq
         """
         return [
-            Entry(t_unix_s=row["t_unix_s"], kind=row["kind"], data=json.loads(row["data"]))
+            JournalRecord(t_unix_s=row["t_unix_s"], kind=row["kind"], data=json.loads(row["data"]))
             for row in self.rows(sql)
         ]
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.job.timeouts import NO_HOST_S
 from gridagent.wire.heartbeats import Member
-from gridctl.common.folder_log import Contended, Entry, FolderLog, HostRecord
+from gridctl.common.folder_log import Contended, FolderLog, HostRecord, LogEntry
 from gridctl.common.job_folder import JOBS, STALE_S, Ending, JobFolder, Term, jobs_in
 from gridctl.common.sealing import HOW_TO_MAKE, SECRET
 from gridctl.errors import UsageError
@@ -162,7 +162,7 @@ class InBucket:
         self.guest = guest
         return ""
 
-    def _take_over(self, number: int, entry: Entry | None) -> bool:
+    def _take_over(self, number: int, entry: LogEntry | None) -> bool:
         shutil.rmtree(self._top / JOBS, ignore_errors=True)
         self._log.download(self._top, number, entry)
         jobs.prepare_folder(self._top)

@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from gridagent.job.ports import Thread
-from gridctl.common.folder_log import Entry, FolderLog, HostRecord, Piece
+from gridctl.common.folder_log import FolderLog, HostRecord, LogEntry, Piece
 from gridctl.common.job_folder import JOBS, jobs_in
 from gridctl.launch.ports import SYSTEM_PORTS, Ports
 
@@ -94,7 +94,7 @@ class Mirror:
         self._misses_guest = misses_guest
         self._changes = Changes(top)
         self._number = self._base = 0
-        self._unsure: Entry | None = None  #: the bucket may have it, though the put has failed
+        self._unsure: LogEntry | None = None  #: the bucket may have it, though the put has failed
         self._stored_s = self._stored_unix_s = 0.0
         self._problem = ""
         self._is_closing = ports.clock.event()
@@ -144,12 +144,14 @@ class Mirror:
         base = self._number + 1 if is_whole else self._base
         before = self._base
         self._put(
-            Entry(host=self._host, t_unix_s=self._clock.unix_s(), base=base, pieces=pieces, removed=removed)
+            LogEntry(
+                host=self._host, t_unix_s=self._clock.unix_s(), base=base, pieces=pieces, removed=removed
+            )
         )
         if is_whole and before and not self.is_deposed:
             self._log.prune(before)  # somebody may still be reading from there on
 
-    def _put(self, entry: Entry) -> None:
+    def _put(self, entry: LogEntry) -> None:
         self._unsure = entry
         # After a long pause, a successor may have used the next number, and pruned it again.
         is_late = self._silent_s() > SILENT_S and self._log.newest()[0] > self._number + 1

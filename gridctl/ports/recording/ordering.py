@@ -13,7 +13,7 @@ import msgspec
 from gridagent.common.signals.lines import KernelLine, unwrap
 
 #: Seconds since the start, node, kind, all other fields.
-Entry = tuple[float, str, str, dict[str, Any]]
+RawRecord = tuple[float, str, str, dict[str, Any]]
 
 #: The number of entries inspected to detect a file's ordering.
 _HEAD = 20_000
@@ -31,8 +31,8 @@ _OVERTAKEN_S = 60.0
 
 
 def interleaved(
-    entries: Iterator[Entry], nodes: int, read_bytes: Callable[[], int] = lambda: 0
-) -> Iterator[Entry]:
+    entries: Iterator[RawRecord], nodes: int, read_bytes: Callable[[], int] = lambda: 0
+) -> Iterator[RawRecord]:
     """Return the entries in arrival order, sorting a file that is written node by node or in batches.
 
     Other files keep their order, which is more reliable than the nodes' clocks. `read_bytes` tells how much
@@ -47,7 +47,7 @@ def interleaved(
     return _by_time(everything) if _in_batches(head, nodes) else everything
 
 
-def _in_batches(head: Sequence[Entry], nodes: int) -> bool:
+def _in_batches(head: Sequence[RawRecord], nodes: int) -> bool:
     """Return whether over a third of the nodes' time passes between consecutive entries of one node."""
     last_s: dict[str, float] = {}
     before, alone_s, all_s = "", 0.0, 0.0
@@ -60,11 +60,11 @@ def _in_batches(head: Sequence[Entry], nodes: int) -> bool:
     return max(nodes, len(last_s)) > 1 and alone_s > max(all_s / 3, _STEP_MAX_S)
 
 
-def _by_time(entries: Iterable[Entry]) -> Iterator[Entry]:
+def _by_time(entries: Iterable[RawRecord]) -> Iterator[RawRecord]:
     """Sort by time, keeping each node's own order. SQLite spills to a temporary file above a few MB."""
     reached_s: dict[str, float] = {}
 
-    def row(entry: Entry) -> tuple[float, bytes]:
+    def row(entry: RawRecord) -> tuple[float, bytes]:
         t_s, node, _, _ = entry
         reached_s[node] = max(t_s, reached_s.get(node, t_s))
         return reached_s[node], msgspec.json.encode(entry)
@@ -74,7 +74,7 @@ def _by_time(entries: Iterable[Entry]) -> Iterator[Entry]:
             database.execute("CREATE TABLE entries (t_s, entry)")
             database.executemany("INSERT INTO entries VALUES (?, ?)", map(row, entries))
             for (entry,) in database.execute("SELECT entry FROM entries ORDER BY t_s, rowid"):
-                yield msgspec.json.decode(entry, type=Entry)
+                yield msgspec.json.decode(entry, type=RawRecord)
     except sqlite3.OperationalError as error:
         raise OSError(
             f"the recording is not in time order and cannot be sorted in TMPDIR: {error}"

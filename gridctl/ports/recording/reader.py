@@ -23,7 +23,7 @@ from gridctl.errors import ConfigError
 from gridctl.model.health.findings import WatchedNode
 from gridctl.model.health.truth import Truth
 from gridctl.ports.compressed import UnreadableArchive, open_decompressed
-from gridctl.ports.recording.ordering import Boots, Entry, interleaved
+from gridctl.ports.recording.ordering import Boots, RawRecord, interleaved
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -137,7 +137,7 @@ class Recording:
                 f"{self._path} names more nodes than the limit of {NODES_MAX:,}: record a part of the fleet"
             )
 
-    def _entries(self) -> Iterator[Entry]:
+    def _entries(self) -> Iterator[RawRecord]:
         skipped = 0
         while line := self._line(LINE_BYTES_MAX + 1):
             self._read_bytes += len(line)
@@ -174,7 +174,7 @@ class Recording:
             return b""
 
 
-def _entry(line: bytes) -> Entry | None:
+def _entry(line: bytes) -> RawRecord | None:
     try:
         fields = _decode_fields(shallow(line))
         node, kind = fields.pop("node"), fields.pop("kind")

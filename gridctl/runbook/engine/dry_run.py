@@ -9,7 +9,7 @@ import msgspec
 
 from gridctl.model.plans import Call, DryCall, Plan, Step
 from gridctl.model.security.attestation import ATTEST
-from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.progress import RunProgress
 from gridctl.runbook.engine.references import launches_in
 
 _SECRET = re.compile("KEY|TOKEN|SECRET|PASS|CRED|AUTH")
@@ -30,7 +30,7 @@ def dry_run(plan: Plan, urls: Mapping[str, str]) -> list[DryCall]:
 
 
 def dry_run_remaining(
-    plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: bool
+    plan: Plan, progress: RunProgress, urls: Mapping[str, str], *, back: bool
 ) -> list[DryCall]:
     """Return a run's remaining calls, forward or `back`, assuming that none fails."""
     shown: list[DryCall] = []

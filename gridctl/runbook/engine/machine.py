@@ -40,7 +40,7 @@ from gridctl.runbook.engine.events import (
     Watched,
     WatchPending,
 )
-from gridctl.runbook.engine.progress import Progress, fold
+from gridctl.runbook.engine.progress import RunProgress, fold
 from gridctl.runbook.engine.repeats import compare
 from gridctl.runbook.engine.watch import judge
 
@@ -99,7 +99,7 @@ class RunState(msgspec.Struct, frozen=True, kw_only=True):
     run: str
     plan: Plan
     checks: Checks
-    progress: Progress = Progress()
+    progress: RunProgress = RunProgress()
     stage: str = "idle"  #: idle, precheck, calls, verify, settle, undo, stopped
     step: str = ""
     pending: Pending = Pending()

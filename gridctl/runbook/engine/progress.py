@@ -15,7 +15,7 @@ from gridctl.runbook.engine.proofs import run_proofs
 from gridctl.runbook.engine.repeats import Repeats
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
+class RunProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The durable part of a run's state. Folding the journal restores it after any crash."""
 
     state: str = "running"  #: running, held, or one of ENDS
@@ -54,7 +54,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         return len(self.idle.get(later.name, ())) < len(later.calls)
 
 
-def fold(progress: Progress, record: RecordData, t_unix_s: float) -> Progress:
+def fold(progress: RunProgress, record: RecordData, t_unix_s: float) -> RunProgress:
     """Return the progress after one more journal record of this run."""
     if isinstance(record, RunRecord):
         return _run(progress, record, t_unix_s)
@@ -64,15 +64,15 @@ def fold(progress: Progress, record: RecordData, t_unix_s: float) -> Progress:
 
 
 def fold_into(
-    runs: MutableMapping[str, tuple[str, Progress]], record: RunRecord | StepRecord, t_unix_s: float
+    runs: MutableMapping[str, tuple[str, RunProgress]], record: RunRecord | StepRecord, t_unix_s: float
 ) -> None:
     """Update the record's entry in `runs`, which has each run's plan and progress."""
     first = (record.plan or "") if isinstance(record, RunRecord) else ""
-    plan, progress = runs.get(record.run, (first, Progress()))
+    plan, progress = runs.get(record.run, (first, RunProgress()))
     runs[record.run] = plan, fold(progress, record, t_unix_s)
 
 
-def _run(progress: Progress, record: RunRecord, t_unix_s: float) -> Progress:
+def _run(progress: RunProgress, record: RunRecord, t_unix_s: float) -> RunProgress:
     state, code, text = record.state, record.code or "", record.text or ""
     if state == "turning-back":
         return msgspec.structs.replace(
@@ -96,7 +96,7 @@ def _run(progress: Progress, record: RunRecord, t_unix_s: float) -> Progress:
     return msgspec.structs.replace(progress, **changes)
 
 
-def _step(progress: Progress, record: StepRecord, t_unix_s: float) -> Progress:
+def _step(progress: RunProgress, record: StepRecord, t_unix_s: float) -> RunProgress:
     name, state = record.step, record.state
     changes: dict[str, Any] = {"steps": _view(progress.steps, record, t_unix_s)}
     if idle := record.idle:
@@ -141,7 +141,7 @@ def ended_record(run: Run, state: str, code: str, text: str) -> RunRecord:
 
 
 def view(
-    run: str, plan: Plan, progress: Progress, *, driven: bool, advancing: tuple[str, str] | None = None
+    run: str, plan: Plan, progress: RunProgress, *, driven: bool, advancing: tuple[str, str] | None = None
 ) -> Run:
     """Return the run as clients show it. `advancing`: a step, and how far it has come."""
     interrupted = progress.state == "running" and not driven
@@ -172,7 +172,7 @@ def view(
     )
 
 
-def _identity(plan: Plan, progress: Progress, proofs: list[RankProof]) -> dict[str, Any]:
+def _identity(plan: Plan, progress: RunProgress, proofs: list[RankProof]) -> dict[str, Any]:
     """Return the fields of a `Run` about bit identity; none before a handover's commit."""
     if not plan.has_cutover or not any(step.commits and step.name in progress.done for step in plan.steps):
         return {}

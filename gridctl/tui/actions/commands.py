@@ -182,7 +182,7 @@ class Commands:
         return self._app.current_view
 
 
-def _called(text: str) -> palette.Entry | None:
+def _called(text: str) -> palette.PaletteItem | None:
     """Return the view or action that goes by this other name."""
     return next(
         (entry for score, entry in palette.find(text, palette.entries()) if score >= palette.EXACT), None

@@ -18,7 +18,7 @@ from gridctl.tui.views.fleet_colours import MODES
 _HITS_MAX = 50
 
 
-class Entry(NamedTuple):
+class PaletteItem(NamedTuple):
     """A line of the palette."""
 
     name: str
@@ -27,20 +27,20 @@ class Entry(NamedTuple):
     also: tuple[str, ...] = ()  #: its commands on the command line
 
 
-def entries() -> Iterator[Entry]:
+def entries() -> Iterator[PaletteItem]:
     """Yield the views, the actions, and the commands that only the command line has."""
     for name, place in PLACES.items():
         lines = (*place.plain.split(";"), *SHOWN_BY.get(name, "").split(","))
-        yield Entry(name, place.text, name, tuple(filter(None, map(_path, lines))))
+        yield PaletteItem(name, place.text, name, tuple(filter(None, map(_path, lines))))
     for verb in VERBS:
         text = verb.text if verb.on == FLEET else f"{verb.on}: {verb.text}"
-        yield Entry(verb.name, text, f"choose {verb.name} {verb.on}", (_path(verb.command),))
+        yield PaletteItem(verb.name, text, f"choose {verb.name} {verb.on}", (_path(verb.command),))
     for why, paths in SHELL_ONLY.items():
         for path in paths.split(", "):
-            yield Entry(f"gridctl {path}", f"run it in a shell: it {why}", f"gridctl {path}", (path,))
+            yield PaletteItem(f"gridctl {path}", f"run it in a shell: it {why}", f"gridctl {path}", (path,))
 
 
-def find(query: str, among: Iterable[Entry]) -> list[tuple[float, Entry]]:
+def find(query: str, among: Iterable[PaletteItem]) -> list[tuple[float, PaletteItem]]:
     """Return the entries that match, the best first, with scores up to 1. See also `EXACT`."""
     wanted = " ".join(query.casefold().removeprefix(":").split()).removeprefix("gridctl ")
     scored = ((_score(wanted, entry), entry) for entry in among) if wanted else ()
@@ -51,7 +51,7 @@ def find(query: str, among: Iterable[Entry]) -> list[tuple[float, Entry]]:
 EXACT = 0.8
 
 
-def _score(wanted: str, entry: Entry) -> float:
+def _score(wanted: str, entry: PaletteItem) -> float:
     name, synonyms = entry.name.casefold(), SYNONYMS.get(entry.name, "").split(", ")
     if wanted == name:
         return 1.0
@@ -90,10 +90,10 @@ class PaletteProvider(Provider):
             score = 1 - place / _HITS_MAX  # Textual sorts by it
             yield Hit(score, Content(entry.name), self._callback(entry), text=entry.name, help=entry.text)
 
-    def _callback(self, entry: Entry) -> Callable[[], None]:
+    def _callback(self, entry: PaletteItem) -> Callable[[], None]:
         return partial(self._console.command, entry.command)
 
-    def _commands(self) -> Iterator[Entry]:
+    def _commands(self) -> Iterator[PaletteItem]:
         yield from entries()
         own = {
             **{f"mode {mode}": "fleet colour mode" for mode in MODES},
@@ -104,9 +104,9 @@ class PaletteProvider(Provider):
             "live": "leave the replay",
             "quit": "exit the console",
         }
-        yield from (Entry(words, text, words) for words, text in own.items())
+        yield from (PaletteItem(words, text, words) for words, text in own.items())
 
-    def _subjects(self) -> Iterator[Entry]:
+    def _subjects(self) -> Iterator[PaletteItem]:
         picture = self._console.picture
         known = {
             "node": picture.nodes,
@@ -115,4 +115,4 @@ class PaletteProvider(Provider):
         }
         for kind, names in known.items():
             for name in (name for name in names if visible(name) == name):
-                yield Entry(f"{kind} {name}", PLACES[kind].text, f"{kind} {name}", (name.casefold(),))
+                yield PaletteItem(f"{kind} {name}", PLACES[kind].text, f"{kind} {name}", (name.casefold(),))

@@ -40,7 +40,7 @@ from gridctl.runbook.engine.events import (
     Watched,
 )
 from gridctl.runbook.engine.machine import RunState, advance
-from gridctl.runbook.engine.progress import Progress, fold
+from gridctl.runbook.engine.progress import RunProgress, fold
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
 
@@ -232,9 +232,9 @@ class FakeFleet:
                 return msgspec.to_builtins(cut)
         return {}
 
-    def progress(self) -> Progress:
+    def progress(self) -> RunProgress:
         """Rebuild the progress from the journal, which is all that survives a crash."""
-        progress = Progress()
+        progress = RunProgress()
         for kind, data in self.journal:
             progress = fold(progress, parse(kind, data), NOW)
         return progress

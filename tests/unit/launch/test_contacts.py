@@ -16,7 +16,7 @@ from obstore.store import LocalStore
 from gridagent.common.buckets import delete_all
 from gridagent.wire.heartbeats import Member
 from gridctl.common import shared_files
-from gridctl.common.folder_log import BucketError, Contended, Entry, FolderLog, HostRecord, Piece
+from gridctl.common.folder_log import BucketError, Contended, FolderLog, HostRecord, LogEntry, Piece
 from gridctl.common.job_folder import Ending, JobFolder, Term
 from gridctl.errors import UsageError
 from gridctl.launch import address, jobs
@@ -185,14 +185,14 @@ def test_a_reader_without_the_secret_gets_the_history_and_nothing_to_act_with(lo
 
 
 def test_a_second_try_of_a_put_knows_its_own_entry(log) -> None:
-    entry = Entry(host=HOST, t_unix_s=1.0, base=1)
+    entry = LogEntry(host=HOST, t_unix_s=1.0, base=1)
     assert log.append(1, entry)
     assert log.append(1, entry)
-    assert not log.append(1, Entry(host=HOST, t_unix_s=2.0, base=1))
+    assert not log.append(1, LogEntry(host=HOST, t_unix_s=2.0, base=1))
 
 
 def test_a_log_cannot_write_outside_of_its_folder(log, tmp_path) -> None:
-    entry = Entry(host=HOST, t_unix_s=1.0, base=1, pieces=[Piece("jobs/../../other", 0, b"x")])
+    entry = LogEntry(host=HOST, t_unix_s=1.0, base=1, pieces=[Piece("jobs/../../other", 0, b"x")])
     assert log.append(1, entry)
     with pytest.raises(BucketError, match="outside"):
         log.download(tmp_path, *log.newest())
@@ -201,8 +201,8 @@ def test_a_log_cannot_write_outside_of_its_folder(log, tmp_path) -> None:
 def test_files_keep_their_times_and_only_the_newest_start_still_beats(log, tmp_path) -> None:
     times_unix_s = {"1/start.json": 10.0, "1/nodes/a": 20.0, "2/start.json": 30.0, "2/nodes/a": 40.0}
     pieces = [Piece(f"jobs/train/starts/{name}", 0, b"{}", t_s) for name, t_s in times_unix_s.items()]
-    assert log.append(1, Entry(host=HOST, t_unix_s=50.0, base=1, pieces=pieces))
-    assert log.append(2, Entry(host=HOST, t_unix_s=90.0, base=1))
+    assert log.append(1, LogEntry(host=HOST, t_unix_s=50.0, base=1, pieces=pieces))
+    assert log.append(2, LogEntry(host=HOST, t_unix_s=90.0, base=1))
     log.download(tmp_path, *log.newest())
     found = [(tmp_path / "jobs/train/starts" / name).stat().st_mtime for name in times_unix_s]
     assert found == [10, 20, 30, 90]
@@ -228,7 +228,7 @@ def test_a_put_that_has_met_another_is_tried_again(log, monkeypatch) -> None:
 
     monkeypatch.setattr(log, "_store", SimpleNamespace(put=conflict, get=log._store.get))
     with pytest.raises(Contended):
-        log.append(1, Entry(host=HOST, t_unix_s=0.0, base=1))
+        log.append(1, LogEntry(host=HOST, t_unix_s=0.0, base=1))
 
 
 def test_a_missing_object_keeps_no_other_from_being_deleted(tmp_path) -> None:

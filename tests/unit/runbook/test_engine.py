@@ -302,7 +302,7 @@ def test_after_any_crash_the_journal_leads_to_an_end_and_nothing_is_done_twice(
 def test_progress_postpones_a_step_by_its_margin_only_while_the_call_is_pending() -> None:
     step = next(step for step in PLAN.steps if step.name == "specialise")
     earlier = {other.name: [] for other in PLAN.steps[: PLAN.steps.index(step)]}
-    state = RunState(run="r1", plan=PLAN, checks=CHECKS, progress=progress.Progress(done=earlier))
+    state = RunState(run="r1", plan=PLAN, checks=CHECKS, progress=progress.RunProgress(done=earlier))
     state, effects = advance(state, START)
     (armed,) = [effect for effect in effects if isinstance(effect, Arm)]
     margin_s = step.deadline_s - step.calls[0].deadline_s

@@ -13,7 +13,7 @@ from gridctl.model.fleet import jobs
 from gridctl.model.plans import Plan
 from gridctl.runbook.engine.dry_run import HIDDEN, dry_run, dry_run_remaining, redacted
 from gridctl.runbook.engine.gates import digest
-from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.progress import RunProgress
 from gridctl.runbook.engine.references import launches_in, member_lists, resolve
 from gridctl.runbook.engine.watch import judge
 from support.samples.runbook_world import JOB, entries, fleet, launch, plan_for, rank, spare
@@ -55,7 +55,7 @@ def test_every_call_carries_what_its_agent_expects() -> None:
 
 
 def test_a_dry_run_of_a_started_run_lists_the_remaining_calls_in_each_direction() -> None:
-    begun = Progress(started=("preflight", "engage", "cordon"), done={"preflight": [], "engage": []})
+    begun = RunProgress(started=("preflight", "engage", "cordon"), done={"preflight": [], "engage": []})
     on = [call for call in dry_run_remaining(PLAN, begun, URLS, back=False) if call.kind]
     assert on[0].step == "cordon"
     assert {call.when for call in on} == {"do"}

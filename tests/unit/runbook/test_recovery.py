@@ -375,7 +375,7 @@ def test_a_state_that_cannot_be_compared_is_unverified_and_not_known_to_differ()
     (unproven,) = plan.blockers
     assert (unproven.code, plan.identity, plan.accepts_differences) == ("not-proven", "unverified", True)
     assert ("bit-identical", "cannot be checked beforehand, see below") in consequences(plan)
-    run = progress.view("r1", plan, progress.Progress(state="done", done={"cut": []}), driven=False)
+    run = progress.view("r1", plan, progress.RunProgress(state="done", done={"cut": []}), driven=False)
     assert (run.identity, run.differs, run.unverified) == ("unverified", [], [unproven.text])
     differs = Blocker("state-lost", "a counter is lost", False)
     assert msgspec.structs.replace(plan, blockers=[unproven, differs]).identity == "no"

@@ -13,8 +13,8 @@ from gridagent.job.ports import Clock
 from gridagent.node.ops import Effect
 from gridagent.node.ops.freeze import Freezes
 from gridagent.node.ops.lease import Lease
-from gridagent.node.ops.oplog import Entry, OpLog, args_digest
-from gridagent.node.ops.progress import EXTENDING, Progress
+from gridagent.node.ops.oplog import OpLog, OpRecord, args_digest
+from gridagent.node.ops.progress import EXTENDING, OpProgress
 from gridagent.node.telemetry.spool import Spool
 from gridagent.wire import OPERATION_S_MAX, OpRequest, OpStatus
 
@@ -66,7 +66,7 @@ class Hold:
         self._until_s = 0.0
         self._ended_runs: deque[str] = deque(maxlen=ENDED_RUNS_MAX)  #: runs that have ended
 
-    def update(self, entry: Entry, age_s: float = 0.0, *, ended: bool = False) -> None:
+    def update(self, entry: OpRecord, age_s: float = 0.0, *, ended: bool = False) -> None:
         """Update the hold when an operation is accepted, and with `ended` when it has ended.
 
         An operation that ends after its run released the node (a join that outlives the abort) does not
@@ -84,7 +84,7 @@ class Hold:
             self.run = run
             self._until_s = self._clock.monotonic_s() + HOLD_S - age_s
 
-    def check(self, request: OpRequest, running: Iterable[Entry]) -> None:
+    def check(self, request: OpRequest, running: Iterable[OpRecord]) -> None:
         """Raise `Refused` if another run holds the node, or if this run has ended.
 
         A call that was in flight when its run was rolled back must not reacquire the node.
@@ -144,7 +144,7 @@ class Dispatcher:
         self._effects = {"run.end": RunEnd(), **effects}
         self._allow_damage = allow_damage
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._progress: dict[str, Progress] = {}  #: of the running operations
+        self._progress: dict[str, OpProgress] = {}  #: of the running operations
         self._hold = Hold(log.clock)
         self._stopping = False
         now_unix_s = log.clock.unix_s()
@@ -219,11 +219,11 @@ class Dispatcher:
             self._hold.check(request, [self._log.entries[op] for op in self._tasks])
         effect.check(request)
 
-    async def _execute(self, entry: Entry, actor: str) -> None:
+    async def _execute(self, entry: OpRecord, actor: str) -> None:
         request = entry.request
         value: Any = None
         error = ""
-        progress = self._progress[request.id] = Progress(request.deadline_s)
+        progress = self._progress[request.id] = OpProgress(request.deadline_s)
         EXTENDING.set(progress if request.extends else None)
         try:
             async with progress.timeout:
@@ -242,7 +242,7 @@ class Dispatcher:
         self._publish_status(entry, actor)
         del self._tasks[request.id]
 
-    def _publish_status(self, entry: Entry, actor: str) -> None:
+    def _publish_status(self, entry: OpRecord, actor: str) -> None:
         request, status = entry.request, entry.status
         # Not its arguments or its value, which may hold keys.
         state = f"{status.state}: {status.error}" if status.error else status.state

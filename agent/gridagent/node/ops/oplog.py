@@ -21,7 +21,7 @@ from gridagent.wire import OpRequest, OpStatus, plain
 _CAN_WAIT = frozenset({"evidence.collect", "node.renew", "node.load"})
 
 
-class Entry(msgspec.Struct):
+class OpRecord(msgspec.Struct):
     """One accepted operation and its status."""
 
     request: OpRequest
@@ -41,7 +41,7 @@ class OpLog:
         self.clock = clock  #: of its entries
         self._home = folder.parent
         self._journal = with_reserve(self._home, lambda: Journal(folder, clock.unix_s))
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, OpRecord] = {}
         found = verify(folder)
         if not found.ok:
             self._journal.close()
@@ -60,7 +60,7 @@ class OpLog:
                     error="the agent exited during the operation; check whether it took effect",
                 )
 
-    def accept(self, request: OpRequest, actor: str) -> Entry:
+    def accept(self, request: OpRequest, actor: str) -> OpRecord:
         """Record a new operation. Raises `Refused` (disk-full, journal), in which case it is not accepted."""
         written = {
             "event": "accepted",
@@ -70,7 +70,7 @@ class OpLog:
         t_unix_s = self._append(actor, written, urgent=request.kind not in _CAN_WAIT)
         return self._replay({**written, "request": plain(request)}, t_unix_s)
 
-    def end(self, entry: Entry, actor: str, *, error: str = "", value: Any = None) -> None:
+    def end(self, entry: OpRecord, actor: str, *, error: str = "", value: Any = None) -> None:
         """Record how an operation ended. If the write fails, the result is kept in memory only."""
         data = {
             "event": "failed" if error else "done",
@@ -102,7 +102,7 @@ class OpLog:
         except JournalError as error:
             raise Refused("journal", f"nothing was done: {error}") from error
 
-    def _replay(self, data: dict[str, Any], t_unix_s: float) -> Entry:
+    def _replay(self, data: dict[str, Any], t_unix_s: float) -> OpRecord:
         """Apply one record to `entries`, both when it is written and when it is read back."""
         if data["event"] == "accepted":
             request = msgspec.convert(data["request"], OpRequest)
@@ -110,7 +110,7 @@ class OpLog:
                 id=request.id, kind=request.kind, run=request.run, state="accepted", t_unix_s=t_unix_s
             )
             sha256 = data.get("args_sha256") or args_digest(request)
-            entry = self.entries[request.id] = Entry(request, status, sha256)
+            entry = self.entries[request.id] = OpRecord(request, status, sha256)
         else:
             entry = self.entries[data["id"]]
             entry.t_end_unix_s = t_unix_s

@@ -10,8 +10,8 @@ GRACE_S = 5.0
 _TEXT_MAX = 120
 
 
-class Progress:
-    """Of one operation. Its effect runs under `timeout`."""
+class OpProgress:
+    """The status text and the deadline of one operation. Its effect runs under `timeout`."""
 
     def __init__(self, deadline_s: float) -> None:
         self.text = ""
@@ -33,4 +33,4 @@ class Progress:
 
 
 #: Of the operation that this task runs, if its caller lets progress extend it.
-EXTENDING: ContextVar[Progress | None] = ContextVar("extending", default=None)
+EXTENDING: ContextVar[OpProgress | None] = ContextVar("extending", default=None)

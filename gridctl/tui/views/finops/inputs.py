@@ -23,7 +23,7 @@ _TONES = {MEASURED: "good", PRIOR: "warn"}
 
 
 @dataclass(frozen=True)
-class Entry:
+class InputRow:
     """One input or option, as it is shown."""
 
     name: str
@@ -33,16 +33,16 @@ class Entry:
     typed: bool
 
 
-def entries(study: Study, scenario: Scenario | None, texts: Mapping[str, str]) -> Iterator[Entry]:
+def entries(study: Study, scenario: Scenario | None, texts: Mapping[str, str]) -> Iterator[InputRow]:
     """Yield what can be edited. Without a scenario, only what was typed is known."""
 
-    def as_typed(name: str, text: str) -> Entry:
-        return Entry(name, texts.get(name, "-"), CONFIGURED if name in texts else "", text, name in texts)
+    def as_typed(name: str, text: str) -> InputRow:
+        return InputRow(name, texts.get(name, "-"), CONFIGURED if name in texts else "", text, name in texts)
 
     for one in study.inputs:
         if scenario and (figure := scenario.get(one)):
             text = f"{one.help} Now {figure}: {figure.basis or figure.source}."
-            yield Entry(one.name, figure.text, figure.source, text, one.name in texts)
+            yield InputRow(one.name, figure.text, figure.source, text, one.name in texts)
         else:
             yield as_typed(one.name, one.help)
     yield from (
@@ -51,7 +51,7 @@ def entries(study: Study, scenario: Scenario | None, texts: Mapping[str, str]) -
     )
 
 
-_COLUMNS: list[Column[Entry]] = [
+_COLUMNS: list[Column[InputRow]] = [
     Column(
         "input", "input", lambda entry: entry.name + ("*" if entry.typed else ""), column_width=26, share=1
     ),
@@ -69,7 +69,7 @@ class Inputs(Panel):
     Inputs Field { display: none; margin: 0 1; }
     """
 
-    def __init__(self, picked: Callable[[Entry], None], submitted: Callable[[], None]) -> None:
+    def __init__(self, picked: Callable[[InputRow], None], submitted: Callable[[], None]) -> None:
         self.table = Picker(_COLUMNS, lambda entry: entry.name, picked)
         self.note = Static("", markup=False)
         self.field = Field("", "", submitted)

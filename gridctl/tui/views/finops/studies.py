@@ -29,7 +29,7 @@ from gridctl.history.query.row_file import write_rows
 from gridctl.history.report import markdown, page
 from gridctl.history.report.document import Document
 from gridctl.tui.views.base import View
-from gridctl.tui.views.finops.inputs import EXCHANGE_RATE, FILES, Entry, Inputs, entries
+from gridctl.tui.views.finops.inputs import EXCHANGE_RATE, FILES, InputRow, Inputs, entries
 from gridctl.tui.views.history.base import HistoryView
 from gridctl.tui.views.history.export import Writer
 from gridctl.tui.views.history.lines import TextPane
@@ -180,7 +180,7 @@ class StudyView(HistoryView):
         self.texts.clear()
         self.reload()
 
-    def _edit(self, entry: Entry) -> None:
+    def _edit(self, entry: InputRow) -> None:
         if self.app.is_web and entry.name in (*FILES, *studies.NODE_FILES):
             self.inputs.explain("A console in a browser reads no files of its server: use a terminal.")
             return
