@@ -167,6 +167,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         session.items[:] = longest_first(session.items, read_durations(session.config.rootpath))
 
 
+@pytest.hookimpl(tryfirst=True)  # before the `Recorder` counts the tests that are not in the matrix
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("rotating"):
         item.add_marker(pytest.mark.matrix)

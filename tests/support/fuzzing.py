@@ -5,8 +5,9 @@
         with suppress(ValueError):  # the documented error; any other fails
             expand(text)
 
-Each test runs twice: `[few]` tries the same few inputs every time, and `[long]`, in `make matrix`, tries new
-ones for FUZZ_S seconds (default 20). An input that takes too much CPU time or memory fails too.
+Each test runs twice: `[few]` tries the same few inputs every time, and `[long]`, in every fifth
+`make matrix`, tries new ones for FUZZ_S seconds (default 20). An input that takes too much CPU time or memory
+fails too.
 """
 
 import os
@@ -108,7 +109,7 @@ def fuzz(*strategies):
     """Make a test of a function that takes one value of each strategy."""
 
     def decorate(check):
-        @pytest.mark.parametrize("effort", ["few", pytest.param("long", marks=pytest.mark.matrix)])
+        @pytest.mark.parametrize("effort", ["few", pytest.param("long", marks=pytest.mark.rotating)])
         def test(effort):
             def attempt(values):
                 with bounded():

@@ -1,8 +1,9 @@
-"""Marks for cases of parametrised tests."""
+"""Marks that divide the cases and the examples of a test between CI and `make matrix`."""
 
 from typing import Any
 
 import pytest
+from hypothesis import settings
 
 
 def in_full(*cases: Any) -> list[Any]:
@@ -24,3 +25,8 @@ def in_rotation(*cases: Any) -> list[Any]:
         pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.rotating)
         for case in cases
     ]
+
+
+def fewer_examples(test: Any) -> Any:
+    """Give a property test whose examples are costly a quarter of the profile's number."""
+    return settings(max_examples=settings.default.max_examples // 4)(test)

@@ -13,6 +13,8 @@ import yaml
 
 from gridctl.cli.app import root
 from gridctl.cli.exits import MEANINGS, Exit
+from support.fleets import forkserver
+from support.fleets.command_line import environment
 from support.shell import PYTHON
 
 ROOT = Path(__file__).parents[3]
@@ -26,16 +28,7 @@ demo, watch, doctor, version, help exit-codes
 
 
 def gridctl(*arguments: str, home: Path, **environ: str) -> subprocess.CompletedProcess[str]:
-    clean = {k: v for k, v in os.environ.items() if not k.startswith("GRIDCTL_")}
-    return subprocess.run(
-        [sys.executable, "-c", "from gridctl.cli import main; main()", *arguments],
-        env={**clean, "GRIDCTL_HOME": str(home), **environ},
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
+    return forkserver.run(list(arguments), environment(home, **environ), "")
 
 
 def commands(command: Any, path: str = "") -> Iterator[tuple[str, Any]]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.common.journal import read
@@ -179,7 +179,6 @@ def test_unknown_ids_and_closed_ones(ledger: JournalState) -> None:
     assert refused(ledger, "i1", "ack").code == "not-now"
 
 
-@settings(max_examples=60, deadline=None)
 @given(
     st.lists(
         st.tuples(

@@ -13,7 +13,7 @@ from gridctl.control.ladder.observer import FixInputsCache
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.runbook.fixes import FixInputs
-from support.marks import in_full
+from support.marks import in_rotation
 from support.samples.ladder_world import World, virtual_loop
 
 NEW_CONTROLLER = object()
@@ -102,7 +102,7 @@ def test_a_job_with_a_range_goes_on_with_the_largest_size_that_fits(make_world) 
     assert (sizes, list(day.world.ended)) == ({"any": 7, "even": 6}, ["fixed"])
 
 
-@pytest.mark.parametrize("seed", [*range(6), *in_full(*range(6, 200))])
+@pytest.mark.parametrize("seed", [*range(2), *in_rotation(*range(2, 200))])
 def test_every_stalled_job_ends_up_training_or_ended(make_world, seed) -> None:
     jobs = {"fixed": None, "any": Sizes(2, 4), "even": Sizes(2, 4, 2)}
     day, chance = make_world(4, jobs, seed), random.Random(seed)

@@ -3,13 +3,14 @@
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
 from gridctl.model.health.findings import Decision, Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import builtin
+from support.marks import fewer_examples
 
 POLICY = builtin()
 GPUS = 4
@@ -194,7 +195,7 @@ def test_a_full_gpu_is_normal() -> None:
 
 
 @pytest.mark.costly
-@settings(max_examples=25, deadline=None)
+@fewer_examples
 @given(st.permutations([f"n{number:02d}" for number in range(12)]), st.data())
 def test_the_order_of_nodes_changes_nothing(order: list[str], data: st.DataObject) -> None:
     gpus = st.tuples(st.sampled_from(order), st.integers(0, GPUS - 1))

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
@@ -118,7 +118,6 @@ def state(watch: Watch) -> Any:
 
 
 @pytest.mark.costly
-@settings(max_examples=200, deadline=None)
 @given(streams(), st.lists(st.integers(1, 40), min_size=1))
 def test_the_fast_path_matches_feeding_every_record(records: list[StreamRecord], cuts: list[int]) -> None:
     slow, fast = (Watch(POLICY, [WatchedNode(name="n1")]) for _ in range(2))

@@ -13,6 +13,7 @@ from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import Quiet, play
 from gridctl.simulate.layout import Fleet, fleet
 from gridctl.simulate.plan import life
+from support.marks import in_rotation
 
 SCRIPT = Path(__file__).parents[3] / "benchmarks" / "detect_months.py"
 
@@ -50,11 +51,7 @@ def run_month(
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("nodes", "hours", "times", "seed"),
-    [
-        *((16, 4.0, 800.0, seed) for seed in (2, 3)),
-        *(pytest.param(16, 4.0, 800.0, seed, marks=pytest.mark.matrix) for seed in (1, 5)),
-        pytest.param(24, 20.0, 60.0, 6, marks=pytest.mark.matrix),
-    ],
+    [(16, 4.0, 800.0, 2), *in_rotation(*((16, 4.0, 800.0, seed) for seed in (1, 3, 5)), (24, 20.0, 60.0, 6))],
     ids=lambda value: f"{value:g}",
 )
 def test_skipping_records_does_not_change_the_watchdog_output(

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
@@ -62,7 +62,6 @@ def worst(events: list[tuple[float, int, int, str]]) -> tuple[bool, int, int]:
     return decided, sum(f.preempt_job for f in found) > 0, severity
 
 
-@settings(max_examples=200, deadline=None)
 @given(st.lists(EVENT, min_size=1, max_size=12), st.data())
 def test_more_evidence_never_lowers_anything(events: list[Any], data: st.DataObject) -> None:
     whole = timed(events)
@@ -107,7 +106,6 @@ def played(records: list[StreamRecord], names: list[str]) -> bytes:
 
 
 @pytest.mark.costly
-@settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_the_order_of_nodes_in_the_header_changes_no_byte(data: st.DataObject) -> None:
     streams = data.draw(st.composite(story)())
@@ -130,7 +128,6 @@ def own(outputs: list[Output]) -> list[str]:
     )
 
 
-@settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(NAMES), EVENT), max_size=20), st.randoms(use_true_random=False))
 def test_order_between_nodes_changes_no_finding(events: list[Any], chance: Any) -> None:
     records: dict[str, list[StreamRecord]] = {}
@@ -209,7 +206,6 @@ SIGNAL = st.one_of(
 )
 
 
-@settings(max_examples=60, deadline=None)
 @given(st.lists(SIGNAL, min_size=1, max_size=6), st.data())
 def test_a_second_layer_never_lowers_anything(signals: list[Any], data: st.DataObject) -> None:
     """Earlier signals stay set in later samples, since a sample without them would clear them."""

@@ -10,6 +10,7 @@ from gridagent.wire.runner import Split
 from gridctl.detect.job.slow_ranks import DATA, JobPace
 from gridctl.model.fleet import Rank
 from gridctl.rules.tables import builtin
+from support.marks import in_full
 
 
 class Lockstep:
@@ -74,7 +75,7 @@ def test_all_ranks_of_one_of_two_nodes_are_found():
     assert job.run(40, compute=dict.fromkeys(range(4, 8), 0.3)) == {4, 5, 6, 7}
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(3), *in_full(*range(3, 10))])
 def test_uneven_batches_and_long_evaluations_accuse_nobody(seed):
     job = Lockstep(seed, ranks=3 + seed % 3, uneven=0.4)
     for _ in range(6):

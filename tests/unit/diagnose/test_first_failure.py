@@ -1,7 +1,7 @@
 """A rank's own failure excuses the silence that follows it, and nothing else does."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
@@ -163,7 +163,6 @@ def test_the_clocks_of_all_loggers_agree() -> None:
     assert time_s("[00:10<01:30]") is None
 
 
-@settings(max_examples=40, deadline=None)
 @given(st.permutations([OOM, *silent().split("\n"), "step 7 loss 2.1"]), st.integers(1, 4))
 def test_no_order_and_no_split_into_files_evicts_for_an_oom(lines: list[str], cut: int) -> None:
     assert not isolates("\n".join(lines[:cut]), "\n".join(lines[cut:]))

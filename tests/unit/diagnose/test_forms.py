@@ -16,6 +16,7 @@ from gridctl.diagnose.input.prefilter import Sieve, containing, form_of
 from gridctl.diagnose.input.text import lines_with
 from gridctl.model.health.diagnosis import InputText
 from gridctl.rules.tables import builtin
+from support.marks import first_in_ci
 from support.samples.hardware_lines import lines as hardware_lines
 from support.samples.log_lines import LITERALS, in_pieces
 from support.samples.log_lines import lines as any_lines
@@ -38,6 +39,7 @@ HOSTILE = (
     "[" * 50,
     "0, 1, 2",
 )
+PARTS = 8  #: of the sample lines, of which CI checks one
 lines = st.one_of(
     any_lines,
     hardware_lines(),
@@ -76,10 +78,11 @@ def test_skipping_lines_changes_nothing(inputs: list[tuple[str, set[int]]]) -> N
 
 
 @pytest.mark.costly
-def test_every_relevant_line_is_found_in_a_large_log() -> None:
+@pytest.mark.parametrize("part", first_in_ci(*range(PARTS)))
+def test_every_relevant_line_is_found_in_a_large_log(part: int) -> None:
     """Test the lines one at a time, so that none masks another."""
     dull = "\n".join(line.format(n=n) for n in range(7) for line in DULL)
-    for line, wrapper in zip(LITERALS, cycle(("{}", "[ 17.25] {}", "{}\r"))):
+    for line, wrapper in zip(LITERALS[part::PARTS], cycle(("{}", "[ 17.25] {}", "{}\r"))):
         given = [InputText("m", f"{dull}\n{wrapper.format(line)}\n{DULL[0]}\n")]
         assert diagnosis_json(given) == diagnosis_json_unfiltered(given), line
 

@@ -5,7 +5,7 @@ import random
 import re
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose.gpu import gauges
@@ -76,7 +76,6 @@ def test_an_unknown_health_field_counts_only_if_it_is_set() -> None:
     assert rules(query({}) + " Description           : Uncorrectable ECC\n") != [HEALTHY]
 
 
-@settings(max_examples=25, deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from(VALUES), min_size=2, max_size=4))
 def test_hosts_do_not_affect_each_other(nodes: list[tuple[dict[str, object], str]]) -> None:
     found = diagnosed(under_pdsh(**{f"gpu{n}": query(values) for n, (values, _) in enumerate(nodes)}))

@@ -4,7 +4,7 @@ import json
 
 import pytest
 import yaml
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose import diagnose
@@ -252,7 +252,6 @@ VALUES = st.recursive(
 )
 
 
-@settings(max_examples=60, deadline=None)
 @given(VALUES, st.lists(st.sampled_from((described([READY], 7) + POD).split("\n")), max_size=20))
 def test_no_document_or_mixture_of_lines_raises_or_moves_a_job(value: object, lines: list[str]) -> None:
     for text in (

@@ -19,6 +19,7 @@ from gridctl.model.health import diagnosis
 from gridctl.model.health.diagnosis import InputText
 from gridctl.ports import inputs as opened
 from gridctl.ports.inputs import open_inputs, whole_lines
+from support.marks import first_in_ci
 from support.samples.log_lines import (
     LITERALS,
     NOISE,
@@ -171,7 +172,7 @@ def test_an_oversized_json_document_is_rejected_with_advice(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("noise", [*NOISE[:2], LITERALS[-1], *STORM.split("\n")[:1]])
+@pytest.mark.parametrize("noise", first_in_ci(STORM.split("\n")[0], *NOISE[:2], LITERALS[-1]))
 def test_memory_does_not_grow_with_the_log(noise: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Peak memory is the same for a log four times as long: only counts and examples are kept."""
     monkeypatch.setattr("gridctl.diagnose.input.text._HELD_CHARS_MAX", 10_000)

@@ -1,7 +1,7 @@
 """The answer comes first: verdicts by host, the first failure, any prefix, and overruling inputs."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.cli.verdicts import verdicts
@@ -88,7 +88,6 @@ def test_a_failure_that_training_survived_is_not_the_first():
     assert first(text).rank == 11
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.lists(st.sampled_from(HEADS), max_size=3, unique=True))
 def test_prefixes_in_any_order_change_nothing(heads):
     named = first("".join(f"{''.join(heads)}{line}\n" for line in TRACEBACK.splitlines()))

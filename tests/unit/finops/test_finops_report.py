@@ -13,6 +13,7 @@ from gridctl.finops.scenario import Scenario
 from gridctl.finops.spend.hourly import LOSSES
 from gridctl.finops.studies import SPARES, Question
 from gridctl.history.report import page
+from support.marks import first_in_ci
 
 SCENARIO = Scenario.of(nodes=32, months=2, runs=200)
 
@@ -51,7 +52,7 @@ def test_a_period_is_not_ignored_where_there_is_no_record() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", first_in_ci(*range(6)))
 def test_all_figures_of_a_report_agree(seed: int) -> None:
     rng = random.Random(seed)
     nodes, price, months = rng.randint(1, 300), round(rng.uniform(0.5, 9), 2), rng.randint(1, 3)

@@ -12,6 +12,7 @@ from gridctl.finops.scenario import Scenario
 from gridctl.history.review.document import document
 from gridctl.home import Home
 from gridctl.model.display.units import ASSUMED
+from support.marks import first_in_ci
 from support.samples.history_story import HOUR, T0, facts, story, written
 
 
@@ -37,7 +38,9 @@ def test_a_node_is_held_spare_broken_or_idle(tmp_path: Path) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("policy", "own", "price"),
-    [("", "", 2.5), ("price_usd_per_gpu_h = 3", "", 3), ("price_usd_per_gpu_h = 3", "usd_per_gpu_h = 4", 4)],
+    first_in_ci(
+        ("price_usd_per_gpu_h = 3", "usd_per_gpu_h = 4", 4), ("price_usd_per_gpu_h = 3", "", 3), ("", "", 2.5)
+    ),
 )
 def test_all_use_one_price_and_say_alike_if_it_is_assumed(
     tmp_path: Path, policy: str, own: str, price: float

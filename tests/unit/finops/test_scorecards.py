@@ -18,6 +18,7 @@ from gridctl.finops.scorecard.evidence import Evidence
 from gridctl.finops.scorecard.validation import with_validation
 from gridctl.history.review.document import document
 from gridctl.home import Home
+from support.marks import first_in_ci
 from support.samples.history_story import HOUR, T0, facts, story, written
 
 
@@ -195,11 +196,11 @@ def test_each_further_spare_recovers_less_and_none_recovers_nothing() -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("budget", "shown", "over"),
-    [
+    first_in_ci(
         ("1", "threshold crossed: the forecast's P50", 1),
         ("1e9", "exceeded in 0 %", 0),
         ("-1", "no forecast", None),
-    ],
+    ),
 )
 def test_the_review_sets_the_budget_beside_the_forecast(
     tmp_path: Path, budget: str, shown: str, over: int | None

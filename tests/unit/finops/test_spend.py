@@ -21,6 +21,7 @@ from gridctl.finops.spend.expected import Expected
 from gridctl.finops.spend.forecast import simulate
 from gridctl.finops.spend.hourly import HOURS_PER_MONTH
 from gridctl.finops.spend.values import at_scores, completed, drawn
+from support.marks import in_rotation
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -180,9 +181,7 @@ def test_one_job_is_not_charged_for_the_fleets_spares():
     assert restart.compute(fleet.edited({"job_nodes": "128"}), Record()).restart_as_set.spares == 8
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.matrix) for seed in range(2, 40))]
-)
+@pytest.mark.parametrize("seed", [0, 1, *in_rotation(*range(2, 40))])
 def test_extreme_inputs_give_finite_figures(seed):
     pick = random.Random(seed)
     given = {

@@ -14,7 +14,7 @@ from gridctl.history.query.ask import BY, QueryOptions, compose, parse, parse_ti
 from gridctl.history.query.schema import schema
 from gridctl.history.storage.tables import needed
 from gridctl.model.policy import Policy, Slo
-from support.marks import in_full
+from support.marks import first_in_ci, in_full
 from support.samples.history_story import (
     HOUR,
     T0,
@@ -259,9 +259,20 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> History:
     return written(tmp_path_factory.mktemp("old"), [entries for entries in story() if entries[1] != "facts"])
 
 
+QUESTIONS = list(questions(Path("nowhere")))
+GROUPINGS = ("", *BY)
+
+
+def each_question_once(shift: int) -> list[tuple[str, str]]:
+    """Pair the questions with the groupings in turn. All shifts together give every pair."""
+    return [(name, GROUPINGS[(place + shift) % len(GROUPINGS)]) for place, name in enumerate(QUESTIONS)]
+
+
+OTHER_PAIRS = [pair for shift in range(1, len(GROUPINGS)) for pair in each_question_once(shift)]
+
+
 @pytest.mark.costly
-@pytest.mark.parametrize("by", ["", *BY])
-@pytest.mark.parametrize("name", list(questions(Path("nowhere"))))
+@pytest.mark.parametrize(("name", "by"), [*each_question_once(0), *in_full(*OTHER_PAIRS)])
 def test_every_question_works_with_every_grouping_and_on_empty_or_old_journals(
     history: History, empty: History, old: History, name: str, by: str
 ) -> None:
@@ -479,7 +490,7 @@ JUNK: list[Any] = [
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [0, 1, *in_full(2, 3, 4, 5)])
+@pytest.mark.parametrize("seed", first_in_ci(*range(len(GROUPINGS))))
 def test_malformed_records_break_no_view_and_no_question(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     entries = story()
@@ -493,6 +504,5 @@ def test_malformed_records_break_no_view_and_no_question(tmp_path: Path, seed: i
     history = written(tmp_path, entries)
     for view in VIEWS:
         history.query(f"FROM {view}")
-    for name in questions(Path("nowhere")):
-        for by in ("", *BY):
-            answer(history, name, by=by)
+    for name, by in each_question_once(seed):
+        answer(history, name, by=by)

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.common.journal import GENESIS, Journal, read, verify
@@ -246,7 +246,6 @@ def test_harmless_anomalies_are_notes(tmp_path: Path) -> None:
 
 
 @given(st.data())
-@settings(max_examples=60, deadline=None)
 def test_any_byte_that_is_changed_is_found(
     whole: Path, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
@@ -267,7 +266,6 @@ def test_any_byte_that_is_changed_is_found(
 
 
 @given(st.binary(max_size=300))
-@settings(max_examples=60, deadline=None)
 def test_arbitrary_bytes_cause_no_crash(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
     folder = tmp_path_factory.mktemp("bytes")
     journal = folder / "journal"

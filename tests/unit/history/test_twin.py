@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.history import History
+from support.marks import fewer_examples
 from support.samples.history_story import (
     HOUR,
     T0,
@@ -99,7 +100,7 @@ def asked(entries: list[Event], name: str, **about: Any) -> list[dict[str, Any]]
 
 
 @pytest.mark.costly
-@settings(max_examples=25, deadline=None)
+@fewer_examples
 @given(st.lists(acts, max_size=40))
 def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
     entries = journal(drawn)
@@ -125,7 +126,7 @@ def test_mttr_matches_the_python_reference(drawn: list[tuple[float, str, str]]) 
 
 
 @pytest.mark.costly
-@settings(max_examples=25, deadline=None)
+@fewer_examples
 @given(st.lists(acts, max_size=40))
 def test_mtbf_matches_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
     entries = journal(drawn)
@@ -159,7 +160,7 @@ def test_the_first_fault_after_a_healthy_node_s_uncordon_is_no_relapse() -> None
 
 
 @pytest.mark.costly
-@settings(max_examples=25, deadline=None)
+@fewer_examples
 @given(st.lists(acts, max_size=40))
 def test_lemons_match_the_python_reference(drawn: list[tuple[float, str, str]]) -> None:
     entries = journal(drawn)

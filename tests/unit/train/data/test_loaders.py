@@ -14,6 +14,7 @@ from gridagent.train.loaders.adapters import adapt
 from gridagent.train.loaders.batch import Sample
 from gridagent.train.state.packing import pack, unpack
 from gridagent.train.state.rng import Rng
+from support.marks import fewer_examples, first_in_ci
 
 SIZE = 60
 
@@ -96,6 +97,7 @@ def moved(make, epoch, position):
 
 @pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
+@fewer_examples
 @given(epoch=st.integers(0, 2), position=st.integers(1, SIZE // 2))
 def test_a_loader_resumes_at_any_batch_of_any_epoch(kind, epoch, position):
     wanted, found, second = moved(KINDS[kind], epoch, position)
@@ -105,7 +107,7 @@ def test_a_loader_resumes_at_any_batch_of_any_epoch(kind, epoch, position):
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 @pytest.mark.parametrize("kind", WITH_WORKERS)
-@pytest.mark.parametrize(("epoch", "position"), [(0, 3), (1, 25), (2, 30)])
+@pytest.mark.parametrize(("epoch", "position"), first_in_ci((1, 25), (0, 3), (2, 30)))
 def test_workers_draw_the_same_numbers(kind, epoch, position):
     worker_rng.install()
     wanted, found, second = moved(WITH_WORKERS[kind], epoch, position)

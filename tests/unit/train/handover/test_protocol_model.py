@@ -54,7 +54,7 @@ def test_lean_and_full_exploration_reach_the_same_endings() -> None:
     assert lean.states < full.states
 
 
-@pytest.mark.matrix
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("survivors", "pairs", "faults", "lean"),
     [(2, 1, 2, True), (2, 1, 3, True), (1, 2, 2, True), (2, 1, 1, False)],

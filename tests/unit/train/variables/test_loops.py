@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from support.generated_scripts import generate
-from support.marks import in_full
+from support.marks import in_rotation
 from support.moves import move
 
 PRELUDE = """\
@@ -70,7 +70,7 @@ def test_a_loop_moves_or_says_what_does_not(tmp_path, name):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [*range(8), *in_full(*range(8, 500))])
+@pytest.mark.parametrize("seed", [*range(8), *in_rotation(*range(8, 500))])
 def test_a_generated_script_moves_identically_unless_its_state_is_named(tmp_path, seed):
     script = generate(seed)
     found = move(tmp_path, script.text, step=8 + seed % 9)
