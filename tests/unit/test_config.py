@@ -259,7 +259,7 @@ def test_a_rack_is_unknown_only_if_every_nodes_rack_is_known(tmp_path: Path) -> 
 def test_no_kind_that_a_detector_names_counts_as_unknown() -> None:
     root, named = Path(__file__).parents[2], set()
     # The ladder maps their kinds to those of incidents.
-    troubles = {root / "gridctl/detect/job" / name for name in ("troubles.py", "silence.py", "lost_nodes.py")}
+    troubles = {root / "gridctl/detect/job" / name for name in ("faults.py", "silence.py", "lost_nodes.py")}
     for path in set((root / "gridctl/detect").rglob("*.py")) - troubles:
         module = importlib.import_module(".".join(path.relative_to(root).with_suffix("").parts))
         for word, constant in re.findall(r'\bkind=(?:"(\w+)"|([A-Z_]+)\b)', path.read_text()):

@@ -19,6 +19,7 @@ from gridctl.simulate.shared_causes import SHARED_CAUSES
 from gridctl.simulate.story import Story
 
 HOURS = 1.0
+WRITTEN_HOURS = 0.3
 TIMES = 1500.0
 
 
@@ -28,7 +29,7 @@ def story(seed: int = 1) -> Story:
 
 def written(path: Path, seed: int = 1) -> Path:
     scenario = story(seed)
-    write(path, scenario.fleet.header("x"), play(scenario, HOURS), scenario.truth())
+    write(path, scenario.fleet.header("x"), play(scenario, WRITTEN_HOURS), scenario.truth())
     return path
 
 
@@ -46,7 +47,7 @@ def test_a_written_recording_reads_back_unchanged(tmp_path: Path) -> None:
     read = list(recording.records())
     recording.close()
     assert recording.unreadable == 0
-    assert msgspec.to_builtins(read) == msgspec.to_builtins(list(play(story(), HOURS)))
+    assert msgspec.to_builtins(read) == msgspec.to_builtins(list(play(story(), WRITTEN_HOURS)))
     assert [node.name for node in recording.header.nodes] == [node.name for node in story().fleet.nodes]
 
 

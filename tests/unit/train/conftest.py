@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.train import process
+from gridagent.train.rank import process
 
 
 def _main_source(_folder: str) -> dict[str, bytes]:
