@@ -84,8 +84,9 @@ matrix-cases: matrix-tools
 	$(call resumable,PYTHONPATH="$(CURDIR)/.venv/torchao" $(PYTEST) -m matrix -k of_torchao $(ROTATION) $(ARGS)) || [ $$? = 5 ]
 	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
 
+# The property tests, with new examples. Hypothesis marks them.
 matrix-examples: .venv/ready
-	$(call resumable,$(PYTEST) --hypothesis-profile many $(or $(ARGS),tests/unit tests/tui))
+	$(call resumable,$(PYTEST) --hypothesis-profile many -m "hypothesis and not matrix" $(or $(ARGS),tests/unit tests/tui))
 
 matrix-torch: newest-torch
 	$(call resumable,PYTHON=$(BIN)/python bash .ci/newest-torch marked)

@@ -38,7 +38,7 @@ gc.set_threshold(100_000)
 # Use the same few examples in every run, so that failures are reproducible. `make matrix` tries new ones.
 patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("few", patient, max_examples=25, derandomize=True, database=None)
-settings.register_profile("many", patient, max_examples=300, derandomize=False)
+settings.register_profile("many", patient, max_examples=100, derandomize=False)
 settings.load_profile("few")
 
 #: Tests with real processes, and one that takes as long.

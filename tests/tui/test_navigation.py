@@ -15,6 +15,7 @@ from gridctl.tui.data.navigation import Trail
 from gridctl.tui.settings.preferences import ListLayout, SavedLayouts
 from gridctl.tui.terminal.features import BYTES_MAX, truncate
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
+from support.marks import first_in_ci
 
 #: Used by tmux, screen and terminals: a default binding on these would never reach the console.
 TAKEN = {f"ctrl+{letter}" for letter in "basqjoz"}
@@ -76,7 +77,7 @@ def test_keys_lead_back_and_forth() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("enter", ["enter", "ctrl+j"])
+@pytest.mark.parametrize("enter", first_in_ci("enter", "ctrl+j"))
 @pytest.mark.parametrize(
     ("burst", "foot"),
     [

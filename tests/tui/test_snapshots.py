@@ -6,14 +6,20 @@ GRIDCTL_SNAPSHOTS=write python -m pytest tests/tui/test_snapshots.py
 import os
 import re
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
 from textual.pilot import Pilot
 
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
+from support.marks import in_full
 
 FOLDER = Path(__file__).with_name("snapshots")
+THEMES = ("dark", "light", "mono")
+SIZES = ((80, 24), (120, 36), (40, 12))
+#: CI draws each theme and each size once.
+PAIRS = list(zip(THEMES, SIZES, strict=True))
 _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")
 #: Rich makes names of classes out of a digest of the contents.
 _DIGEST = re.compile(r"terminal-\d+")
@@ -34,8 +40,9 @@ async def compare(world: ConsoleHarness, pilot: Pilot[None], name: str) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("theme", ["dark", "light", "mono"])
-@pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
+@pytest.mark.parametrize(
+    ("theme", "size"), [*PAIRS, *in_full(*(pair for pair in product(THEMES, SIZES) if pair not in PAIRS))]
+)
 def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -47,7 +54,7 @@ def test_nodes_view_with_the_action_menu(theme: str, size: tuple[int, int]) -> N
     play(world, test, size)
 
 
-@pytest.mark.parametrize("size", [(80, 24), (120, 36), (40, 12)])
+@pytest.mark.parametrize("size", SIZES)
 def test_the_first_screen(size: tuple[int, int]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
 

@@ -17,6 +17,7 @@ from gridctl.tui.views.overview.safety import headline, judge, judge_jobs
 from gridctl.tui.widgets.heatmap import Group
 from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import FULL_UPDATE, NODES, T0, play
+from support.marks import first_in_ci
 
 SAVED = Saved(job="llm", step=5, path="/c", t_unix_s=T0 - 60)
 JOB = JobRow(
@@ -127,7 +128,7 @@ def test_clicks_the_maintenance_panel_and_the_fleet_views_marks() -> None:
     play(world, test, (80, 24))
 
 
-@pytest.mark.parametrize(("count", "size"), [(2, (80, 24)), (1248, (80, 24)), (254, (200, 60))])
+@pytest.mark.parametrize(("count", "size"), first_in_ci((2, (80, 24)), (1248, (80, 24)), (254, (200, 60))))
 def test_panels_keys_and_a_lost_controller(count: int, size: tuple[int, int]) -> None:
     more = [replace(NODES[0], name=f"m{at}", rack=f"r{at // 32:03}", ranks=["llm/0"]) for at in range(count)]
     world = FakeClientHarness(replace(SAFE, nodes=NODES[:2] + more))

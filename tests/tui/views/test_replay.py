@@ -10,7 +10,7 @@ from itertools import count, islice
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from textual.pilot import Pilot
 from textual.widgets import Input
@@ -24,6 +24,7 @@ from gridctl.replay.playback import Playback
 from gridctl.replay.player import SeekableReplay
 from gridctl.tui.data.replay import END_S, Player, parse_offset
 from support.console.console_world import FULL_UPDATE, ConsoleHarness, play
+from support.marks import fewer_examples
 
 ECC = Path(__file__).parents[3] / "recordings/ecc-storm.jsonl.gz"
 POLICY = detect_policy(Policy())
@@ -81,7 +82,7 @@ def test_the_final_state_matches_the_replay_command() -> None:
 
 
 @pytest.mark.costly
-@settings(max_examples=15, deadline=None)
+@fewer_examples
 @given(st.lists(st.sampled_from([0.0, 1.0, 3.5, 8.4, 12.1, 20.0, 39.0, END_S]), min_size=1, max_size=5))
 def test_seeking_back_and_forth_equals_seeking_directly(moments: list[float]) -> None:
     jumping, straight = open_replay(), open_replay()

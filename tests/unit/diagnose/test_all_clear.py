@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from support.marks import in_rotation
 from tests.support.samples.gpu_tools import box, diagnosed, nvlink, query, rules, table
 
 DATE = "Wed, 06 May 2026 07:08:09 +0000"
@@ -70,7 +71,7 @@ def faults() -> list[str]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("tries", [15, pytest.param(10_000, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("tries", [15, *in_rotation(10_000)])
 @pytest.mark.parametrize("name", HEALTHY)
 def test_a_fault_from_any_other_test_withholds_the_all_clear(name, tries, faults):
     assert is_clear(HEALTHY[name])

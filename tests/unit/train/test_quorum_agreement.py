@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from gridagent.train.quorum.agreement import QuorumAgreement, Rules
-from support.marks import in_full
+from support.marks import in_full, in_rotation
 from support.protocol.replicas import Replicas, combine
 
 
@@ -23,7 +23,7 @@ def train(world, processes, steps=3):
     world.run_until(lambda: all(process.learned >= goal for process in processes))
 
 
-@pytest.mark.parametrize("seeds", [range(25), *in_full(range(25, 1000))], ids=str)
+@pytest.mark.parametrize("seeds", [range(25), *in_rotation(range(25, 1000))], ids=str)
 def test_replicas_agree_under_any_faults_and_all_train_after_them(seeds):
     seen = Counter()
     for seed in seeds:
@@ -34,7 +34,7 @@ def test_replicas_agree_under_any_faults_and_all_train_after_them(seeds):
     assert seen.keys() == {"later leaders", "late gradients", "replacements"}
 
 
-@pytest.mark.parametrize("seeds", [range(20), *in_full(range(20, 300))], ids=str)
+@pytest.mark.parametrize("seeds", [range(20), *in_rotation(range(20, 300))], ids=str)
 def test_only_a_side_with_a_quorum_trains(seeds):
     for seed in seeds:
         print("seed", seed)
@@ -78,7 +78,7 @@ def test_the_model_finds_a_broken_rule(broken):
         list(map(disturbed, range(1000), [broken] * 1000))
 
 
-@pytest.mark.parametrize("seeds", [range(15), *in_full(range(15, 400))], ids=str)
+@pytest.mark.parametrize("seeds", [range(15), *in_rotation(range(15, 400))], ids=str)
 def test_a_quorum_that_hears_each_other_trains_whatever_the_other_links_do(seeds):
     for seed in seeds:
         print("seed", seed)
