@@ -122,7 +122,7 @@ def test_a_simulated_recording_is_scored(tmp_path, monkeypatch):
         run_and_compare(page, tmp_path / "home", example.command)
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.matrix
 def test_a_launched_job_loses_a_rank(tmp_path):
     with workstation(tmp_path / "project") as machine:
         training = Training(machine.folder, SESSION, 2)
@@ -146,6 +146,7 @@ def test_an_adapter_says_that_the_ranks_can_move(tmp_path):
         page_shows("train/frameworks.md", launcher.log)
 
 
+@pytest.mark.matrix
 def test_a_job_is_proved_and_takes_checkpoints():
     endless = Script(JOBS / "changing_loop.py", ("endless",), world=2)
     with closing(ScriptFleet(TRAINING)) as fleet, script(fleet, endless) as job:

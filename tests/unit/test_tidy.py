@@ -55,7 +55,7 @@ def test_no_function_is_tangled():
     assert {name: count for name, count in found.items() if count > 25} == {}
 
 
-@pytest.mark.costly
+@pytest.mark.matrix
 def test_mypy_rejects_what_is_multiplied_by_a_condition(tmp_path):
     """`make types` applies this plugin to all shipped code."""
     allowed = ["text * count", "count * 0.5", "Mask() * flag", "flag * Mask()"]

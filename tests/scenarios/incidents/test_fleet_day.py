@@ -9,12 +9,12 @@ from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.layout import fleet
 from gridctl.simulate.plan import life
-from support.marks import in_full
+from support.marks import in_full, in_rotation
 
 NODES, GPUS, SEED, FAULT_HOURS = 64, 2, "25", 60 * 24.0
 
 
-@pytest.fixture(scope="module", params=[6.0, *in_full(24.0)], ids="{:g}h".format)
+@pytest.fixture(scope="module", params=[*in_full(6.0), *in_rotation(24.0)], ids="{:g}h".format)
 def score(request: pytest.FixtureRequest) -> Score:
     hours = request.param
     simulated_fleet = fleet(NODES, SEED, GPUS)

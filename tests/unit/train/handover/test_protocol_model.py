@@ -14,6 +14,7 @@ from gridagent.train.handover.events import (
 )
 from gridagent.train.handover.messages import SOURCE, TARGET, Message, TooLate
 from gridagent.train.handover.protocol import Coordinator, Member
+from support.marks import first_in_ci
 from support.protocol.model import Explorer, Found
 from support.protocol.world import Model, Violation
 
@@ -34,9 +35,7 @@ def outcomes(found: Found) -> set[str]:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    ("survivors", "pairs", "faults"), [(2, 1, 1), (1, 1, 2), pytest.param(1, 2, 1, marks=pytest.mark.matrix)]
-)
+@pytest.mark.parametrize(("survivors", "pairs", "faults"), first_in_ci((2, 1, 1), (1, 1, 2), (1, 2, 1)))
 def test_no_interleaving_breaks_a_rule(survivors: int, pairs: int, faults: int) -> None:
     assert outcomes(explored(survivors, pairs, faults)) == OUTCOMES
 
@@ -47,7 +46,7 @@ def test_without_faults_a_handover_commits_aborts_or_returns() -> None:
     assert ("commit", ("RUNNING",) * 5) in found.endings
 
 
-@pytest.mark.costly
+@pytest.mark.matrix
 def test_lean_and_full_exploration_reach_the_same_endings() -> None:
     lean, full = explored(1, 1, 1), explored(1, 1, 1, lean=False)
     assert lean.endings.keys() == full.endings.keys()
