@@ -3,9 +3,12 @@
 import subprocess
 import sys
 
-PRELUDE = """
-import ctypes, os, random, subprocess
-from gridagent.train.common.set_variables import set_variables
+from gridagent.train.common import set_variables
+
+# The file is run by its path, since its package imports torch.
+PRELUDE = f"""
+import ctypes, os, random, runpy, subprocess
+set_variables = runpy.run_path({set_variables.__file__!r})["set_variables"]
 """
 
 
