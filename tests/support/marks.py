@@ -19,6 +19,11 @@ def first_in_ci(first: Any, *others: Any) -> list[Any]:
     return [first, *in_full(*others)]
 
 
+def first_tuple_in_ci(first: tuple[Any, ...], *others: tuple[Any, ...]) -> list[Any]:
+    """Like `first_in_ci`, for a single argument whose values are tuples."""
+    return first_in_ci(first, *((other,) for other in others))
+
+
 def in_rotation(*cases: Any) -> list[Any]:
     """Cases of which `make matrix` runs a fifth at each commit."""
     return [

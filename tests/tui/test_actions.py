@@ -17,7 +17,7 @@ from gridctl.tui.app import ConsoleApp
 from gridctl.tui.views.plan import plan_lines, run_lines
 from support.console.asked_world import asked, painted
 from support.console.console_world import FULL_UPDATE, HOSTILE, T0, ConsoleHarness, play
-from support.marks import first_in_ci
+from support.marks import first_in_ci, first_tuple_in_ci
 
 
 def many(count: int) -> Live:
@@ -50,7 +50,7 @@ def test_keys_typed_before_the_dialog_appears_do_not_answer_it() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((40, 10), (80, 24), (300, 100)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((40, 10), (80, 24), (300, 100)))
 def test_a_confirmation_works_at_any_terminal_size(size: tuple[int, int]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -166,7 +166,7 @@ def test_arming_expires() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (40, 10)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (40, 10)))
 def test_untrusted_text_in_a_confirmation_is_escaped(size: tuple[int, int]) -> None:
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state="cordoned", verdict=HOSTILE, ranks=[HOSTILE])
     incident = IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)

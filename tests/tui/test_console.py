@@ -11,7 +11,7 @@ from gridctl.errors import ConfigError
 from gridctl.model.display.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.tui.settings.themes import themes
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, ConsoleHarness, play
-from support.marks import first_in_ci
+from support.marks import first_tuple_in_ci
 
 
 @pytest.mark.costly
@@ -47,7 +47,7 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((40, 10), (80, 24), (300, 100)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((40, 10), (80, 24), (300, 100)))
 def test_header_and_footer_are_always_visible(size: tuple[int, int]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
 
@@ -121,7 +121,7 @@ def test_stale_data_is_marked_until_the_controller_responds_again() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (300, 100), (40, 10), (1, 1)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (300, 100), (40, 10), (1, 1)))
 def test_untrusted_text_is_escaped(size: tuple[int, int]) -> None:
     node = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=1,
                    devices="\x1b", ranks=[HOSTILE], driver=HOSTILE, incident=HOSTILE)  # fmt: skip

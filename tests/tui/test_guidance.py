@@ -17,7 +17,7 @@ from gridctl.tui.views.related import related
 from gridctl.tui.views.runbook import RunbookView
 from support.console.asked_world import asked, painted
 from support.console.console_world import FULL_UPDATE, HEALTH, T0, ConsoleHarness, play
-from support.marks import first_in_ci
+from support.marks import first_tuple_in_ci
 
 MANY = [
     NodeRow(
@@ -59,7 +59,7 @@ def test_a_burst_of_keys_acts_like_single_keys() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
-    "keys", first_in_ci(("tab", "enter", "enter", "escape"), ("enter", "enter"), ("escape", "escape"))
+    "keys", first_tuple_in_ci(("tab", "enter", "enter", "escape"), ("enter", "enter"), ("escape", "escape"))
 )
 def test_a_repeated_key_closes_a_dialog_only_once(keys: tuple[str, ...]) -> None:
     world = ConsoleHarness(FULL_UPDATE)
@@ -216,7 +216,7 @@ def test_tab_completes_a_command_and_its_name() -> None:
     play(world, test)
 
 
-@pytest.mark.parametrize("size", first_in_ci((60, 20), (80, 24), (120, 40)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((60, 20), (80, 24), (120, 40)))
 def test_the_scroll_bar_hides_neither_the_last_gpu_nor_the_stale_mark(size: tuple[int, int]) -> None:
     world = ConsoleHarness(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=MANY))
 

@@ -23,7 +23,7 @@ from support.console.console_world import (
     T0,
     play,
 )
-from support.marks import first_in_ci
+from support.marks import first_tuple_in_ci
 
 RUN = Run(id="r-1", plan="p-1", incident="i-1", node="n2", job="llm", who="ann", state="held", text="stuck",
           steps=[StepRun(name="cut", text="", state="failed", error="no answer")])  # fmt: skip
@@ -104,7 +104,7 @@ def test_unreadable_entries_are_counted_and_long_text_is_truncated() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (40, 10), (300, 100)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (40, 10), (300, 100)))
 def test_from_the_list_to_the_incident_through_its_sections_and_on_to_its_node(size: tuple[int, int]) -> None:
     world = opened()
 

@@ -23,7 +23,7 @@ from gridctl.tui.views.job import merged_points
 from gridctl.tui.views.lists import ListView
 from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import FULL_UPDATE, HEALTH, HOSTILE, NODES, T0, play
-from support.marks import first_in_ci, in_full
+from support.marks import first_tuple_in_ci, in_full
 
 ROW = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7, loss=2.5, step_s=0.25,
              nodes=["n1", "n2"])  # fmt: skip
@@ -44,7 +44,7 @@ def world_with(row: JobRow = ROW) -> FakeClientHarness:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (40, 10), (300, 100)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (40, 10), (300, 100)))
 def test_plots_ranks_handovers_and_the_link_to_its_nodes(size: tuple[int, int]) -> None:
     world = world_with()
 
@@ -203,7 +203,7 @@ def test_a_job_name_is_escaped_in_the_node_filter() -> None:
     play(world, test)
 
 
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (40, 10)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (40, 10)))
 def test_untrusted_text_does_not_break_the_job_page(size: tuple[int, int]) -> None:
     row = JobRow(name=HOSTILE, state=HOSTILE, world_size=1, ranks=1, epoch=1, step=1, nodes=[HOSTILE],
                  missing=[HOSTILE])  # fmt: skip

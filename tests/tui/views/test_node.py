@@ -16,7 +16,7 @@ from gridctl.model.health.devices import NodeDevices
 from gridctl.tui.views.decision import ReportedFinding
 from support.console.asked_world import FakeClientHarness, painted
 from support.console.console_world import CHOICE, FINDING, HEALTH, HOSTILE, INCIDENT, NODES, T0, play
-from support.marks import first_in_ci
+from support.marks import first_tuple_in_ci
 
 ROW = replace(NODES[1], power_w=[600, None], util_pct=[99, 0])
 FORECAST = Forecast(p_1h=0.1, p_6h=0.2, p_24h=0.91, p_24h_range=(0.5, 0.99), base_24h=0.01, remaining_h=2.0,
@@ -62,7 +62,7 @@ def asked(whole: Live = WHOLE) -> FakeClientHarness:
     return world
 
 
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (40, 10), (300, 100)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (40, 10), (300, 100)))
 def test_the_page_explains_the_verdict(size: tuple[int, int]) -> None:
     world = asked()
 
@@ -163,7 +163,7 @@ def test_a_node_that_is_removed_from_the_fleet() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("size", first_in_ci((80, 24), (40, 10), (1, 1)))
+@pytest.mark.parametrize("size", first_tuple_in_ci((80, 24), (40, 10), (1, 1)))
 def test_untrusted_text_does_not_break_the_node_page(size: tuple[int, int]) -> None:
     row = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=3,
                   devices="\x1b\u202e.", ranks=[HOSTILE], driver=HOSTILE)  # fmt: skip
