@@ -1,6 +1,6 @@
 """The folder of `gridctl launch` in a bucket, as a log of its changes.
 
-log/NUMBER          an `LogEntry`. It is created by a conditional put, and never changed
+log/NUMBER          a `LogEntry`. It is created by a conditional put, and never changed
 checkpoints/        the tier `object`, which the nodes write themselves
 output/             see `bucket_output.py`
 policy.toml, notify.toml

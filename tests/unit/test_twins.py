@@ -50,7 +50,7 @@ print(json.dumps({
 """
 
 
-@pytest.mark.costly
+@pytest.mark.matrix
 def test_seeds_reach_every_option_and_always_give_the_same_jobs() -> None:
     environ = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])}
     found = json.loads(subprocess.check_output([sys.executable, "-c", SURVEY], env=environ))
