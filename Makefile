@@ -82,7 +82,7 @@ resumable = $(if $(RESUME),mkdir -p "$(RESUME)" && { $(1) --resume="$$(cd "$(RES
 matrix-cases: matrix-tools
 	$(call resumable,$(PYTEST) -m "matrix and not alone" $(ROTATION) $(RECORDING) $(ARGS))
 	$(call resumable,PYTHONPATH="$(CURDIR)/.venv/torchao" $(PYTEST) -m matrix -k of_torchao $(ROTATION) $(ARGS)) || [ $$? = 5 ]
-	$(call resumable,$(PYTEST) -n0 -m alone $(ARGS)) || [ $$? = 5 ]
+	$(call resumable,$(PYTEST) -n0 -m alone $(ROTATION) $(ARGS)) || [ $$? = 5 ]
 
 # The property tests, with new examples. Hypothesis marks them.
 matrix-examples: .venv/ready
