@@ -167,13 +167,13 @@ class Faults:
             for machine in machines:
                 machine.delay_s = IDLE_DELAY_S
 
-    def suspend_job(self, episode):
+    def suspend_job(self, episode, length_s=None):
         """As `scontrol suspend` does."""
         processes = [one for one in self._job.processes() if not one.is_stopped]
         with self._noted(episode):
             for process in processes:
                 process.send_signal(signal.SIGSTOP)
-            CLOCK.sleep(self._length_s(None))
+            CLOCK.sleep(self._length_s(length_s))
             for process in processes:
                 process.send_signal(signal.SIGCONT)
 
@@ -193,8 +193,8 @@ class Faults:
         rank = self._choose_rank(episode)
         return bool(rank) and rank.process.send_signal(signal.SIGSTOP)
 
-    def kill_runner(self, episode):
-        rank = self._choose_rank(episode)
+    def kill_runner(self, episode, machine=None):
+        rank = self._choose_rank(episode, machine)
         return bool(rank) and rank.process.parent.send_signal(signal.SIGKILL)
 
     def _doom(self, episode, fate: str):
@@ -226,8 +226,8 @@ class Faults:
         if not self._job.has_ended:
             self._job.add_machine(machine.index)
 
-    def lose_node(self, episode, **options):
-        return self._lose(episode, self._job.members(), **options)
+    def lose_node(self, episode, machine=None, **options):
+        return self._lose(episode, [machine] if machine else self._job.members(), **options)
 
     def lose_leader(self, episode, **options):
         return self._lose(episode, [process.machine for process in self._job.controllers()], **options)

@@ -2,14 +2,19 @@
 
 import signal
 
+from gridctl.control.incidents.unattended import TAKE_UP_S
+from support.simulation import cues
 from support.simulation.clock import CLOCK
 from support.simulation.faults import PREEMPT, Faults
 from support.simulation.job import Job
-from support.simulation.machine import LOG, Machine
 from support.simulation.script import LIVE, PLAIN, SESSION, SOCKETS, Script
 from support.simulation.story import ENDLESS, Story, Strike
 
 _LIVE = ("snapshot",)
+_NO_ROOM = ("has no room for this node",)
+_FINISHED = ("ends: has finished",)
+_PAGE = ("NEEDS YOU",)
+_BLAME = ("times without progress",)
 _EVALUATION = {80: (120.0, False)}
 
 
@@ -17,21 +22,6 @@ def _script(kind: str = PLAIN, **options) -> Script:
     usual = {"steps": ENDLESS, "step_s": 0.5, "start_s": 5.0, "save_every": 60, "world_size": 2}
     usual["timeout_s"] = None if kind == SOCKETS else 1800.0
     return Script(kind=kind, **usual | options)
-
-
-def _followers(job: Job) -> list[Machine]:
-    leading = [process.machine for process in job.controllers()]
-    return [machine for machine in job.members() if machine not in leading]
-
-
-def _wait_for_save(job: Job) -> None:
-    """Return once the job is over its last fault, and a node that has just come has joined."""
-    CLOCK.sleep(25)
-    writes = job.world.training.writes
-    count = len(writes)
-    while len(writes) == count and not job.has_ended:
-        CLOCK.sleep(1.0)
-    CLOCK.sleep(5)
 
 
 def _one(name: str, after_s: float = 40, **options) -> Strike:
@@ -56,9 +46,9 @@ def _preempt_after_loss(_job: Job, faults: Faults) -> None:
 
 def _lose_nodes_during_restores(job: Job, faults: Faults) -> None:
     for _ in range(4):
-        _wait_for_save(job)
+        cues.saved(job)
         faults.begin("lose_leader", is_silent=False, delay_s=30).join()
-    _wait_for_save(job)
+    cues.saved(job)
     faults.begin("kill_rank")
     for _ in range(240):
         if any(rank.place == "load" for rank in job.world.training.living()):
@@ -69,13 +59,13 @@ def _lose_nodes_during_restores(job: Job, faults: Faults) -> None:
 
 def _lose_spares_and_a_leader(job: Job, faults: Faults) -> None:
     for name in ("lose_spare", "lose_spare", "lose_node", "kill_controller"):
-        _wait_for_save(job)
+        cues.saved(job)
         faults.begin(name, **({} if name == "kill_controller" else {"delay_s": 20})).join()
 
 
 def _lose_others_than_the_leader(job: Job, faults: Faults) -> None:
     for _ in range(5):
-        _wait_for_save(job)
+        cues.saved(job)
         faults.begin("lose_follower", delay_s=30).join()
 
 
@@ -91,7 +81,7 @@ def _behind_silent_agents(cut: str, fault: str) -> Strike:
 
     def strike(job: Job, faults: Faults) -> None:
         CLOCK.sleep(40)
-        cuts = [faults.begin(cut, length_s=800, machine=machine) for machine in _followers(job)]
+        cuts = [faults.begin(cut, length_s=800, machine=machine) for machine in cues.followers(job)]
         CLOCK.sleep(30)
         faults.begin(fault)
         for one in cuts:
@@ -103,7 +93,7 @@ def _behind_silent_agents(cut: str, fault: str) -> Strike:
 def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
     """The job trains on while a node is silent, so that time is not lost."""
     CLOCK.sleep(40)
-    follower = _followers(job)[0]
+    follower = cues.followers(job)[0]
     cut = faults.begin("cut_control", length_s=130, machine=follower)
     CLOCK.sleep(100)
     faults.begin("kill_rank", machine=follower)
@@ -113,7 +103,7 @@ def _kill_long_after_a_cut(job: Job, faults: Faults) -> None:
 def _cut_agent_in_pause(job: Job, faults: Faults) -> None:
     """No step shows that the silent node is sound, so it gets an incident."""
     CLOCK.sleep(60)
-    follower = _followers(job)[0]
+    follower = cues.followers(job)[0]
     faults.begin("cut_agent", length_s=40, machine=follower).join()
 
 
@@ -156,8 +146,7 @@ def _lose_last_founder_after_restart(job: Job, faults: Faults) -> None:
         CLOCK.sleep(5)
     CLOCK.sleep(40)
     faults.begin("lose_follower", is_silent=False, delay_s=20)
-    while "journal: step end done" not in LOG.lines[-1]:
-        faults.wait_for_records(1, 60.0)
+    cues.journaled(faults, "step end done")
     faults.begin("lose_leader", is_silent=False, delay_s=25).join()
 
 
@@ -203,8 +192,7 @@ def _fill_folder_in_restart(step: str, length_s: float) -> Strike:
     def strike(job: Job, faults: Faults) -> None:
         CLOCK.sleep(40)
         faults.begin("kill_rank")
-        while f"journal: step {step} started" not in LOG.lines[-1]:
-            faults.wait_for_records(1, 60.0)
+        cues.journaled(faults, f"step {step} started")
         faults.begin("fill_folder", length_s=length_s).join()
 
     return strike
@@ -214,8 +202,7 @@ def _call_restart_off(job: Job, faults: Faults) -> None:
     """A stopped rank goes on just before the order to restart it, which only the spare then follows."""
     CLOCK.sleep(40)
     faults.begin("stop_rank")
-    while "journal: step stop started" not in LOG.lines[-1]:
-        faults.wait_for_records(1, 60.0)
+    cues.journaled(faults, "step stop started")
     (controller,) = job.controllers()
     controller.send_signal(signal.SIGSTOP)
     for rank in job.world.training.living():
@@ -230,8 +217,7 @@ def _lose_leading_spare_in_restart(job: Job, faults: Faults) -> None:
     """The restart has reached every rank, but its run cannot hear from the spare again."""
     CLOCK.sleep(40)
     faults.begin("kill_rank")
-    while "journal: step start done" not in LOG.lines[-1]:
-        faults.wait_for_records(1, 60.0)
+    cues.journaled(faults, "step start done")
     faults.begin("lose_leader").join()
 
 
@@ -240,8 +226,7 @@ def _fill_folder_while_resuming(job: Job, faults: Faults) -> None:
         CLOCK.sleep(5)
     CLOCK.sleep(10)
     faults.begin("kill_rank")
-    while "checkpoint-restore committed" not in LOG.lines[-1]:
-        faults.wait_for_records(1, 60.0)
+    cues.journaled(faults, "checkpoint-restore committed")
     faults.begin("fill_folder", length_s=130).join()
 
 
@@ -253,6 +238,86 @@ def _kill_after_a_stall(job: Job, faults: Faults) -> None:
         CLOCK.sleep(wait_s)
         last = max(job.world.training.living(), key=lambda rank: rank.rank, default=None)
         faults.begin("kill_rank", machine=last and last.machine)
+
+
+def _leave_failed_node_behind(job: Job, faults: Faults) -> None:
+    """Its rank has failed over the loss of a peer. It is cut off with that failure, and replaced."""
+    cues.saved(job)
+    cut = faults.begin("cut_control", length_s=40, machine=cues.node_of(job, 1))
+    faults.begin("kill_rank", machine=cues.node_of(job, 0))
+    cues.journaled(faults, "makes progress again")
+    faults.begin("fill_folder", length_s=40).join()
+    cut.join()
+
+
+def _stall_job_beside_newcomers(job: Job, faults: Faults) -> None:
+    """Enough nodes come for a second job. They watch the first one's heartbeats, when none can be written."""
+    CLOCK.sleep(20)
+    founders = job.members()
+    stalls = [faults.begin("stall_mount", length_s=14, machine=one) for one in founders]
+    CLOCK.sleep(0.1)
+    for founder in founders:
+        job.add_machine(founder.index)
+    for stall in stalls:
+        stall.join()
+
+
+def _suspend_while_cut_off(job: Job, faults: Faults) -> None:
+    """The controller is then far behind, which must not put off its next poll of the silent node."""
+    CLOCK.sleep(30)
+    cut = faults.begin("cut_control", length_s=290, machine=cues.node_of(job, 1))
+    CLOCK.sleep(30)
+    faults.begin("suspend_job", length_s=240)
+    cut.join()
+
+
+def _preempt_stopped_rank(_job: Job, faults: Faults) -> None:
+    CLOCK.sleep(20)
+    faults.begin("stop_rank").join()
+    faults.begin(PREEMPT)
+
+
+def _return_before_next_poll(rank: int) -> Strike:
+    """The node is polled rarely by now, and is back just before a person would be due. -1 is a spare."""
+
+    def strike(job: Job, faults: Faults) -> None:
+        CLOCK.sleep(30)
+        machine = cues.followers(job)[-1] if rank < 0 else cues.node_of(job, rank)
+        faults.begin("cut_control", length_s=30, machine=machine)
+        cues.journaled(faults, "cannot be reached")
+        faults.begin("cut_control", length_s=TAKE_UP_S - 3, machine=machine).join()
+
+    return strike
+
+
+def _fail_in_turn(*names: str) -> Strike:
+    """Each fault strikes just after the restart for the last, unless "train" is between. Nothing is saved."""
+
+    def strike(job: Job, faults: Faults) -> None:
+        for name in names:
+            if name == "train":
+                cues.stepped(job, 80)
+                continue
+            faults.begin(name)
+            cues.journaled(faults, "has all its ranks again")
+
+    return strike
+
+
+def _fill_folder_at(text: str) -> Strike:
+    def strike(_job: Job, faults: Faults) -> None:
+        CLOCK.sleep(20)
+        faults.begin("kill_rank")
+        cues.journaled(faults, text)
+        faults.begin("fill_folder", length_s=10).join()
+
+    return strike
+
+
+def _kill_runner_in_export(job: Job, faults: Faults) -> None:
+    cues.at_place(job, "export")
+    CLOCK.sleep(10)
+    faults.begin("kill_runner", machine=cues.node_of(job, 0)).join()
 
 
 def _nothing(_job: Job, _faults: Faults) -> None:
@@ -328,4 +393,29 @@ KNOWN = {
     "full-before-restart": Story(_script(), 2, 0, _fill_folder_in_restart("engage", 1.5), 400),
     "full-after-restart": Story(_script(), 2, 0, _fill_folder_in_restart("end", 30), 400),
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores),
+    "left-behind-while-unprotected": Story(_script(), 2, 1, _leave_failed_node_behind, says=_FINISHED),
+    "stalled-beside-newcomer": Story(_script(), 2, 0, _stall_job_beside_newcomers, says=_NO_ROOM),
+    "suspended-while-cut-off": Story(_script(), 2, 1, _suspend_while_cut_off, says=("answers again",)),
+    "preempted-with-stopped-rank": Story(_script(handles_sigterm=True), 2, 0, _preempt_stopped_rank),
+    "back-before-next-poll": Story(_script(), 2, 1, _return_before_next_poll(1), never_says=_PAGE),
+    "spare-back-before-next-poll": Story(_script(), 1, 2, _return_before_next_poll(-1), never_says=_PAGE),
+    "only-runner-killed": Story(_script(world_size=1), 1, 0, _one("kill_runner"), rungs=("restart",)),
+    "kills-and-errors-mixed": Story(
+        _script(save_every=600),
+        2,
+        0,
+        _fail_in_turn("kill_rank", "raise_error", "kill_rank"),
+        never_says=_BLAME,
+    ),
+    "progress-hidden-by-kill": Story(
+        _script(SESSION, save_every=600),
+        2,
+        0,
+        _fail_in_turn("raise_error", "train", "kill_rank", "raise_error", "raise_error"),
+        never_says=_BLAME,
+    ),
+    "full-while-closing": Story(
+        _script(), 2, 0, _fill_folder_at("makes progress again"), says=("incident closed",)
+    ),
+    "runner-killed-in-export": Story(_script(steps=60, export_s=40.0), 2, 0, _kill_runner_in_export),
 }
