@@ -70,6 +70,10 @@ _TELL_S = 1.0
 _PAGE_S = 20.0
 #: A bug is tried this often: three times, once more on another node, and one level lower.
 _TRIES_OF_BUG = 5
+#: A restart gives up the surviving ranks, so it must gain this much over a live recovery.
+_RESTART_GAIN_S = 20.0
+#: A script's start takes at most this multiple of its usual time.
+_SLOWEST_START = 1.2
 Span = tuple[float, float]
 
 
@@ -277,8 +281,15 @@ def saved_work_is_kept(job: Job, _episodes: list[Episode]) -> Iterator[str]:
             (shard.order.series, shard.step) for t_s, shard in training.written if t_s < began_s - _REPORT_S
         ]
         whole = [step for (_, step), count in _count(saves).items() if count >= training.script.world_size]
-        if first_step <= max(whole, default=0):
+        repeated = max(whole, default=0) - (first_step - 1)
+        if repeated > 0 and not (attempt.generation and _is_quicker_than_restart(job, repeated)):
             yield f"attempt {attempt} began at step {first_step}, although step {max(whole)} was saved"
+
+
+def _is_quicker_than_restart(job: Job, steps: int) -> bool:
+    """A live recovery may go back behind a checkpoint, unless a restart from that would clearly gain time."""
+    script = job.world.training.script
+    return steps * script.step_s < _SLOWEST_START * script.start_s + _RESTART_GAIN_S
 
 
 def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:

@@ -320,6 +320,16 @@ def _kill_runner_in_export(job: Job, faults: Faults) -> None:
     faults.begin("kill_runner", machine=cues.node_of(job, 0)).join()
 
 
+def _lose_node_behind_checkpoint(job: Job, faults: Faults) -> None:
+    """Its last snapshot has not reached its buddy, but its checkpoint of that step is whole."""
+    cues.stepped(job, 3)
+    CLOCK.sleep(job.world.training.script.step_s - 2)
+    machine = cues.node_of(job, 1)
+    faults.begin("cut_agent", length_s=4.5, machine=machine).join()
+    CLOCK.sleep(10)
+    faults.begin("lose_node", machine=machine, is_silent=False, delay_s=30).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -418,4 +428,11 @@ KNOWN = {
         _script(), 2, 0, _fill_folder_at("makes progress again"), says=("incident closed",)
     ),
     "runner-killed-in-export": Story(_script(steps=60, export_s=40.0), 2, 0, _kill_runner_in_export),
+    "live-snapshot-behind-checkpoint": Story(
+        _script(LIVE, step_s=25.0, start_s=15.0, save_every=1),
+        2,
+        1,
+        _lose_node_behind_checkpoint,
+        rungs=_LIVE,
+    ),
 }
