@@ -10,6 +10,7 @@ from gridctl.control.fleet.polling.poller import PAUSE_S_MAX
 from gridctl.detect.fleet.grouping import SILENT_HANG
 from gridctl.detect.job.dead_jobs import JOB_DIED
 from gridctl.detect.job.dead_ranks import KINDS as STALLS
+from gridctl.detect.job.dead_ranks import RANK_SILENT
 from gridctl.journal.handling import Escalation, Handling, Recovery
 from gridctl.model.cluster.drains import NODE_DRAINED
 from gridctl.model.display.digest import GAVE_UP, RECOVERED, RUNNING
@@ -98,7 +99,7 @@ def _of_lost_spare(fleet: KnownFleet, incident: Incident, now_unix_s: float) -> 
     """A launched job owns no machine. One without a rank that has dropped out is nobody's to repair."""
     if not fleet.home.job or incident.id in fleet.state.incidents.handling.by_incident:
         return None
-    if not _Symptoms(incident).kinds <= OF_SILENCE:
+    if not _Symptoms(incident).kinds <= {*OF_SILENCE, RANK_SILENT}:
         return None
     if incident.node in fleet.role.lost_nodes() or incident.node not in fleet.nodes:
         return Judgement(HANDLED, f"{incident.node} has left the job; nobody is needed")

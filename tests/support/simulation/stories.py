@@ -330,6 +330,15 @@ def _lose_node_behind_checkpoint(job: Job, faults: Faults) -> None:
     faults.begin("lose_node", machine=machine, is_silent=False, delay_s=30).join()
 
 
+def _fail_again_after_losing_node(job: Job, faults: Faults) -> None:
+    """The lost node has an incident of its own, and the recovery from its loss never shows a step."""
+    CLOCK.sleep(4)
+    faults.begin("lose_node", machine=cues.node_of(job, 1), is_silent=False, delay_s=40)
+    cues.journaled(faults, "has all its ranks again")
+    CLOCK.sleep(7)
+    faults.begin("kill_runner", machine=cues.node_of(job, 1)).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -434,5 +443,8 @@ KNOWN = {
         1,
         _lose_node_behind_checkpoint,
         rungs=_LIVE,
+    ),
+    "live-failed-again-after-loss": Story(
+        _script(LIVE, step_s=25.0, start_s=15.0, save_every=1), 2, 1, _fail_again_after_losing_node
     ),
 }
