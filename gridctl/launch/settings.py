@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from gridagent.common.host.fsync import write_file
 from gridctl.common import shared_files
 from gridctl.common.job_folder import JobFolder
 from gridctl.common.shared_files import Folder
@@ -81,10 +82,4 @@ def write_fleet(job: JobFolder, urls: Mapping[str, str], *, asks_slurm: bool) ->
 
 
 def _replace(path: Path, text: str) -> None:
-    part = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-    try:
-        with open(os.open(part, os.O_WRONLY | os.O_CREAT, 0o600), "w", encoding="utf-8") as file:
-            file.write(text)
-        part.replace(path)
-    finally:
-        part.unlink(missing_ok=True)
+    write_file(path, text.encode(), 0o600, durable=False)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from gridagent.common.backoff import backoff_s
 from gridagent.common.plural import plural
 from gridagent.wire.preemption import Preempt
 from gridagent.wire.rehearsal import is_rehearsal
@@ -224,10 +225,9 @@ class Growth:
                 await self._apply(job, gpus.keys())
                 watch.refusals = 0
         except GridctlError as error:
-            watch.retry_s = self._fleet.clock.monotonic_s() + min(
-                _RETRY_S_MAX, _RETRY_S * 2 ** min(watch.refusals, 10)
-            )
             watch.refusals += 1
+            pause_s = backoff_s(watch.refusals, _RETRY_S, _RETRY_S_MAX)
+            watch.retry_s = self._fleet.clock.monotonic_s() + pause_s
             self._note_refusal(job, watch, error)
 
     def _note_refusal(self, job: str, watch: _Watch, error: GridctlError) -> None:
