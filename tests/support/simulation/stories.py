@@ -262,6 +262,13 @@ def _stall_job_beside_newcomers(job: Job, faults: Faults) -> None:
         stall.join()
 
 
+def _suspend_new_controller(_job: Job, faults: Faults) -> None:
+    CLOCK.sleep(20)
+    faults.begin("kill_controller")
+    CLOCK.sleep(0.1)
+    faults.begin("suspend_job", length_s=130).join()
+
+
 def _suspend_while_cut_off(job: Job, faults: Faults) -> None:
     """The controller is then far behind, which must not put off its next poll of the silent node."""
     CLOCK.sleep(30)
@@ -269,6 +276,12 @@ def _suspend_while_cut_off(job: Job, faults: Faults) -> None:
     CLOCK.sleep(30)
     faults.begin("suspend_job", length_s=240)
     cut.join()
+
+
+def _preempt_in_reported_pause(_job: Job, faults: Faults) -> None:
+    """The ranks outlive the signal, since they save only after their step."""
+    cues.journaled(faults, "restarts it now")
+    faults.begin(PREEMPT)
 
 
 def _preempt_stopped_rank(_job: Job, faults: Faults) -> None:
@@ -414,7 +427,13 @@ KNOWN = {
     "nodes-lost-in-turn": Story(_script(SESSION), 2, 1, _lose_nodes_during_restores),
     "left-behind-while-unprotected": Story(_script(), 2, 1, _leave_failed_node_behind, says=_FINISHED),
     "stalled-beside-newcomer": Story(_script(), 2, 0, _stall_job_beside_newcomers, says=_NO_ROOM),
+    "suspended-with-new-controller": Story(
+        _script(), 2, 0, _suspend_new_controller, never_says=("its controller does not answer",)
+    ),
     "suspended-while-cut-off": Story(_script(), 2, 1, _suspend_while_cut_off, says=("answers again",)),
+    "preempted-in-reported-pause": Story(
+        _script(SESSION, pauses={60: (150.0, False)}, handles_sigterm=True), 2, 0, _preempt_in_reported_pause
+    ),
     "preempted-with-stopped-rank": Story(_script(handles_sigterm=True), 2, 0, _preempt_stopped_rank),
     "back-before-next-poll": Story(_script(), 2, 1, _return_before_next_poll(1), never_says=_PAGE),
     "spare-back-before-next-poll": Story(_script(), 1, 2, _return_before_next_poll(-1), never_says=_PAGE),
