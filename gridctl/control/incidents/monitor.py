@@ -23,6 +23,7 @@ from gridctl.detect.job.dead_ranks import (
     RANK_DIED,
     RANK_SILENT,
     REPLACED,
+    RESUMED,
     StalledJobs,
 )
 from gridctl.detect.job.death_report import describe
@@ -211,7 +212,7 @@ class IncidentMonitor:
         found = self._stalls.update(
             synchronous, self._now_unix_s(), all_reported=all_reported, covered=with_standbys
         )
-        self._close_resolved()
+        self._close_resolved(synchronous, by_name)
         for output in found:
             self._handle_output(output)
         self._exits.update(by_name)
@@ -370,7 +371,7 @@ class IncidentMonitor:
                 self.close_condition("", HANG_RULE, f"{job} makes steps again", job)
             self._hung.remove(job)
 
-    def _close_resolved(self) -> None:
+    def _close_resolved(self, known: list[Job], nodes: dict[str, Node]) -> None:
         """Close dead-rank incidents whose job resumed or ended, unless an unfinished run will close them."""
         unended = set(self._state.unfinished_runs())
         for incident in self._state.incidents.open():
@@ -382,8 +383,20 @@ class IncidentMonitor:
             fate = self._stalls.outcome(incident.job, incident.node)
             if recovery and recovery.tried and not recovery.gave_up and fate != REPLACED:
                 continue  # a restart ends the ranks and starts others, which is neither an end nor a step
+            if fate == RESUMED and not self._has_stepped(incident, known, nodes):
+                continue
             if fate and not unended.intersection(incident.runs) and not self.is_undecided(incident.job):
                 close_incident(self._state, incident.id, f"{incident.job}: {fate}", OUTCOME_TOPICS[fate])
+
+    def _has_stepped(self, incident: Incident, known: list[Job], nodes: dict[str, Node]) -> bool:
+        """Return whether all ranks of the incident's job have made a step since its last symptom.
+
+        A rank says that it trains also while it is stopped, or hangs in its first step after a recovery.
+        """
+        symptom_unix_s = self._state.incidents.handling.symptom_unix_s[incident.id]
+        ranks = (rank for job in known if job.name == incident.job for rank in job.ranks)
+        training = (rank for rank in ranks if rank.state == "training")
+        return all(rank.t_step_unix_s - nodes[rank.node].skew_s > symptom_unix_s for rank in training)
 
     async def _until_proposed(self, incident: Incident, decision: Decision) -> None:
         """Propose, and retry after a refusal.

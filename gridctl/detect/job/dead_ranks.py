@@ -157,7 +157,7 @@ class StalledJobs:
         over = not death.others & alive if death else self._seen is not None and not alive
         if over:
             self._outcomes[job.name] = ENDED
-        elif job.state == "training" and not any(rank.stopped_unix_s for rank in job.ranks):
+        elif job.state == "training":
             self._outcomes[job.name] = RESUMED
         if death is None or not death.others & sessions:
             if job.name not in self._restored:

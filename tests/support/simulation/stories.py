@@ -333,6 +333,13 @@ def _kill_runner_in_export(job: Job, faults: Faults) -> None:
     faults.begin("kill_runner", machine=cues.node_of(job, 0)).join()
 
 
+def _deadlock_after_live_recovery(job: Job, faults: Faults) -> None:
+    """Between the two recoveries all ranks say that they train, although none has made a step."""
+    CLOCK.sleep(40)
+    faults.begin("kill_rank", machine=cues.node_of(job, 1)).join()
+    faults.begin("deadlock").join()
+
+
 def _lose_node_behind_checkpoint(job: Job, faults: Faults) -> None:
     """Its last snapshot has not reached its buddy, but its checkpoint of that step is whole."""
     cues.stepped(job, 3)
@@ -456,6 +463,9 @@ KNOWN = {
         _script(), 2, 0, _fill_folder_at("makes progress again"), says=("incident closed",)
     ),
     "runner-killed-in-export": Story(_script(steps=60, export_s=40.0), 2, 0, _kill_runner_in_export),
+    "live-deadlock-after-recovery": Story(
+        _script(LIVE, step_s=2.0, save_every=10), 2, 1, _deadlock_after_live_recovery
+    ),
     "live-snapshot-behind-checkpoint": Story(
         _script(LIVE, step_s=25.0, start_s=15.0, save_every=1),
         2,

@@ -1,6 +1,7 @@
 """The controller's incident monitor, including changes of the wall clock."""
 
 import asyncio
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -199,6 +200,12 @@ def stalled_rank(job: str, number: int, **more: Any) -> RankStatus:
     return rank(number, job=job, world_size=2, session=f"{job}{number}", **{"state": "standing", **more})
 
 
+def recovered(job: str, stepped_s: float = 86_400.0) -> list[RankStatus]:
+    """Both ranks in their next generation. Their last step is so long after now."""
+    now = {"epoch": 1, "t_step_unix_s": time.time() + stepped_s}
+    return [stalled_rank(job, 0, state="training", **now), rank(1, job=job, world_size=2, **now)]
+
+
 @pytest.fixture
 def watching(tmp_path: Path) -> Iterator[Watching]:
     made = Watching(tmp_path)
@@ -231,7 +238,7 @@ def test_two_ranks_that_die_on_one_node_are_both_reported(watching: Watching) ->
 @pytest.mark.parametrize(
     ("later", "why"),
     [
-        ([stalled_rank("a", 0, epoch=1, state="training"), rank(1, job="a", world_size=2, epoch=1)], RESUMED),
+        (recovered("a"), RESUMED),
         ([stalled_rank("a", 0, state="lost"), stalled_rank("a", 1, state="lost")], ENDED),
         ([], ENDED),
     ],
@@ -253,6 +260,16 @@ def test_the_incident_of_a_death_closes_with_its_reason(
     watching.close()
 
 
+def test_a_job_does_not_train_again_until_all_its_ranks_have_made_a_step(watching: Watching) -> None:
+    watching.see([stalled_rank("lm", 0)], [stalled_rank("lm", 1, state="lost")])
+    before = recovered("lm", stepped_s=-60.0)
+    after = recovered("lm")
+    watching.see(after[:1], before[1:])
+    assert watching.incidents() == [("n2", "lm", "open")]
+    watching.see(after[:1], after[1:])
+    assert watching.incidents() == [("n2", "lm", "closed")]
+
+
 def test_a_run_that_has_not_ended_closes_its_own_incident(watching: Watching) -> None:
     watching.see([stalled_rank("lm", 0)], [stalled_rank("lm", 1, state="lost")])
     (incident,) = watching.ledger.incidents.all()
@@ -260,7 +277,7 @@ def test_a_run_that_has_not_ended_closes_its_own_incident(watching: Watching) ->
     watching.ledger.write(parse("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)}))
     run = {"incident": incident.id, "run": "r1", "plan": "p1", "node": "n2", "job": "lm"}
     watching.ledger.write(parse("run", {**run, "state": "running"}))
-    on = [stalled_rank("lm", 0, epoch=1, state="training"), rank(1, world_size=2, epoch=1)]
+    on = recovered("lm")
     watching.see(on[:1], on[1:])
     assert watching.incidents() == [("n2", "lm", "open")]
     watching.ledger.write(parse("run", {**run, "state": "failed"}))
@@ -308,8 +325,9 @@ def test_an_unhandled_death_is_decided_by_the_next_controller(tmp_path: Path) ->
 
 def moved(node_of_rank_1: str, state: str, epoch: int) -> list[list[RankStatus]]:
     """Job a has two ranks; the second one moves to another node in generation 1."""
-    new = msgspec.structs.replace(stalled_rank("a", 1, epoch=epoch, state=state), session=f"a1.{epoch}")
-    first = stalled_rank("a", 0, epoch=epoch, state="standing" if state == "lost" else state)
+    now = {"epoch": epoch, "t_step_unix_s": time.time() + 1.0}
+    new = msgspec.structs.replace(stalled_rank("a", 1, state=state, **now), session=f"a1.{epoch}")
+    first = stalled_rank("a", 0, state="standing" if state == "lost" else state, **now)
     return [[first], [], [new]] if node_of_rank_1 == "n3" else [[first], [new], []]
 
 
