@@ -80,3 +80,22 @@ def batches(first: int, count: int, minutes: int, keeper: str = "folder") -> lis
 def test_seeds(seeds, minutes, keeper) -> None:
     """A seed that fails here becomes a named story, since it misses its race once the code changes."""
     assert "10 of 10 stories pass" in play(f"--minutes={minutes}", f"--keeper={keeper}", seeds)
+
+
+#: Minutes, keeper and seeds. Each seed has once found a fault for which no story has been written.
+WITHOUT_STORY = [
+    (10, "folder", "23 314 392 472 583 594 597 620 750 905 1148 1158 1223 3000050 3000070"),
+    (10, "node", "3 31 55 93"),
+    (10, "bucket", "57 61 76 1000002"),
+    (15, "folder", "3188 3334 3416 3566 2000299"),
+    (60, "folder", "3692 3846 3960 4215 4334 5899 5969 6208 6215"),
+    (60, "folder", "2027 2037 2043 2112 2139 2159 2544 2579 3100 4717"),
+    (60, "folder", "5074 6032 6059 6276 6433 6437 6502 6525 6540 6555 6559"),
+    (60, "folder", "6685 7116 7565 8476 9518 9523 10550 11154 11175 11624 11682"),
+]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("minutes", "keeper", "seeds"), WITHOUT_STORY)
+def test_seeds_that_have_found_a_fault(minutes, keeper, seeds) -> None:
+    assert "FAILS" not in play(f"--minutes={minutes}", f"--keeper={keeper}", *seeds.split())

@@ -393,9 +393,9 @@ class IncidentMonitor:
 
         A rank says that it trains also while it is stopped, or hangs in its first step after a recovery.
         """
-        symptom_unix_s = self._state.incidents.handling.symptom_unix_s[incident.id]
+        symptom_unix_s = self._state.incidents.handling.symptom_unix_s.get(incident.id, 0.0)
         ranks = (rank for job in known if job.name == incident.job for rank in job.ranks)
-        training = (rank for rank in ranks if rank.state == "training")
+        training = (rank for rank in ranks if rank.state == "training" and not rank.protection.sessionless)
         return all(rank.t_step_unix_s - nodes[rank.node].skew_s > symptom_unix_s for rank in training)
 
     async def _until_proposed(self, incident: Incident, decision: Decision) -> None:
