@@ -30,7 +30,7 @@ def state(tmp_path):
     made.close()
 
 
-def see(state, *states, hang_unix_s=None):
+def see(state, *states, hang_unix_s=None, **more):
     """Show a new controller a job with these ranks on n1, n2 and so on, or a hang. Return the incidents."""
 
     async def propose(*_):
@@ -38,7 +38,7 @@ def see(state, *states, hang_unix_s=None):
 
     async def look():
         monitor = IncidentMonitor(state, StepLog(), propose)
-        ranks = [rank(n, job="lm", world_size=len(states), state=s) for n, s in enumerate(states)]
+        ranks = [rank(n, job="lm", world_size=len(states), state=s, **more) for n, s in enumerate(states)]
         monitor.nodes_changed(node(status(f"n{r.rank + 1}", ranks=[r])) for r in ranks)
         if hang_unix_s is not None:
             about = {"kind": "silent_hang", "severity": "critical", "layer": "progress", "fault": "app"}
@@ -60,7 +60,8 @@ def test_a_frozen_rank_that_is_fenced_is_one_incident(state, hang):
     assert incident.title == f"lm is stalled: {FROZEN.text}"
     assert state.incidents.open_for("n2", "lm") == incident
     assert records.is_left_to_detection(incident)
-    assert [i.state for i in see(state, "training", "training")] == ["closed"]
+    assert [i.state for i in see(state, "training", "training")] == ["open"]
+    assert [i.state for i in see(state, "training", "training", t_step_unix_s=time.time())] == ["closed"]
 
 
 def test_other_causes_keep_their_own_incidents(state):

@@ -1,6 +1,7 @@
 """Risk assessment in the controller: from journal, monitor and polls to an incident's recommendation."""
 
 import asyncio
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -310,7 +311,8 @@ def test_a_stalled_job_is_recovered_even_if_its_node_is_unmonitored(world: FakeC
     held = world.assessor.risk_for("n2").choice
     assert (held.action, held.automatic) == ("ask", False)
     assert "park one" in held.why[0]
-    world.nodes.update(fleet())
+    stepped = {f"n{number + 1}": {"ranks": [rank(number, t_step_unix_s=time.time())]} for number in range(3)}
+    world.nodes.update(fleet(**stepped))
     world.monitor.nodes_changed(world.nodes.values())
     assert world.assessor.risk_for("n2").choice.action != "swap_now"
     assert world.state.incidents.all()[0].state == "closed"
