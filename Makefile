@@ -1,6 +1,6 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. No other setup is needed.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports wheels lowest ci checks newest-torch newest-torch-tools system-packages test-tools \
+.PHONY: demo test lint types imports wheels lowest ci checks compiled newest-torch newest-torch-tools system-packages test-tools \
 	matrix matrix-tools matrix-cases matrix-examples matrix-torch matrix-slurm mutants support bench docs pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
@@ -138,7 +138,11 @@ wheels lowest: .venv/ready
 	WORKERS=$(WORKERS) bash .ci/$@
 
 # What CI does before its tests, the longest first.
-checks: types newest-torch-tools test-tools docs lint imports
+checks: types test-tools compiled docs lint imports
+
+# Else each worker compiles all that the tests import, at the same time.
+compiled: .venv/ready
+	$(BIN)/python -m pytest -qq --collect-only >.venv/collected || { tail -n 50 .venv/collected; exit 1; }
 
 ci:
 	bash .ci/run

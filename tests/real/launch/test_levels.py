@@ -123,6 +123,7 @@ def test_an_old_torch_in_a_python_without_gridagent_gets_the_level_checkpoint(ma
     )
 
 
+@pytest.mark.matrix  # on the pinned torch
 @pytest.mark.newest_torch
 def test_by_default_a_trainer_goes_back_to_a_snapshot_and_has_one_rank_replaced(machine, tmp_path) -> None:
     """Its script imports Trainer before torch."""

@@ -91,7 +91,7 @@ class World:
     def _runner(self, job: str, rank: int, sizes: Sizes | None) -> RunnerStatus:
         now_s = time.time()
         status = RunnerStatus(
-            job, len(self.names), "running", rank, local_rank=0, launch=job, restarts_max=100
+            job, len(self.names), "running", rank, local_rank=0, launch=job, restarts_max=100, hold_s=600.0
         )
         return replace(
             status,

@@ -10,7 +10,8 @@ from gridagent.train.rank import process
 
 
 def _main_source(_folder: str) -> dict[str, bytes]:
-    return {"__main__": Path(sys.modules["__main__"].__file__).read_bytes()}
+    path = getattr(sys.modules["__main__"], "__file__", __file__)  # a worker of xdist has none
+    return {"__main__": Path(path).read_bytes()}
 
 
 @pytest.fixture(scope="module", autouse=True)

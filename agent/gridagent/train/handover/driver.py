@@ -74,9 +74,9 @@ from gridagent.train.transport.channels import Channels
 from gridagent.train.transport.encrypted import ChannelError, PeerGoneError
 from gridagent.train.transport.fault_injection import Damage, damage_from_environment
 from gridagent.train.transport.pieces import TransferError
-from gridagent.train.transport.star import COORDINATOR
 from gridagent.train.transport.transfer import TransferReport
 from gridagent.train.variables.variables import MISSED_MAX
+from gridagent.wire.parties import COORDINATOR
 
 #: Delay before a closed channel is reported, so that the side that closed it can report the cause first.
 _SYMPTOM_S = 0.5

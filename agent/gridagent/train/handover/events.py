@@ -5,7 +5,7 @@ from enum import IntEnum
 from typing import TypeAlias
 
 from gridagent.train.handover.messages import DecisionRecord, HandoverResult, Message
-from gridagent.train.transport.star import COORDINATOR
+from gridagent.wire.parties import COORDINATOR
 
 
 class Phase(IntEnum):

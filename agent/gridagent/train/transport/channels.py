@@ -21,8 +21,9 @@ from gridagent.train.transport import transfer_key
 from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket, KeyPair, Listener, connect
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.negotiation import open_transport
-from gridagent.train.transport.star import COORDINATOR, Star
+from gridagent.train.transport.star import Star
 from gridagent.train.transport.streams import Streams
+from gridagent.wire.parties import COORDINATOR
 
 MEET_TIMEOUT_S = 60.0
 _RETRY_S = 0.01

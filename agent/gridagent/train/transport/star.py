@@ -12,9 +12,6 @@ from gridagent.train.transport.encrypted import ChannelError, EncryptedSocket
 
 _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 
-#: The address of the coordinator's machine. Members are addressed by their party id.
-COORDINATOR = "chair"
-
 
 class Star:
     """Holds the channels between the coordinator and its members, and reads them in one thread.

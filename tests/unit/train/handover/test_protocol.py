@@ -274,5 +274,5 @@ def test_the_state_machines_import_no_io_modules() -> None:
                 imported |= {alias.name for alias in node.names}
     assert {name.partition(".")[0] for name in imported} <= allowed
     inside = {name for name in imported if name.startswith("gridagent")}
-    pure = {"gridagent.errors", "gridagent.wire.deadlines"}
+    pure = {"gridagent.errors", "gridagent.wire.deadlines", "gridagent.wire.parties"}
     assert inside <= {*pure, *(f"gridagent.train.handover.{name}" for name in machines)}

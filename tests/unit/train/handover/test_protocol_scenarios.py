@@ -41,7 +41,7 @@ from gridagent.train.handover.messages import (
     to_wire,
 )
 from gridagent.train.handover.protocol import Coordinator, Member
-from gridagent.train.transport.star import COORDINATOR
+from gridagent.wire.parties import COORDINATOR
 
 SCENARIOS = sorted((Path(__file__).parents[3] / "scenarios" / "transaction").glob("*.txt"))
 
