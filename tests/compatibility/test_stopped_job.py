@@ -6,7 +6,7 @@ import pytest
 
 from compatibility.releases import RELEASES, as_users_code, unpack_code
 from support.fleets.one_line import Training, workstation
-from support.marks import in_full, in_rotation
+from support.marks import in_rotation
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -19,7 +19,7 @@ CASES = [(release, *job) for release in reversed(WITH_LAUNCH) for job in [*JOBS,
 
 @pytest.mark.parametrize(
     ("release", "script", "ranks"),
-    [*in_full(CASES[0]), *in_rotation(*CASES[1:])],
+    [CASES[0], *in_rotation(*CASES[1:])],
 )
 def test_its_losses_and_final_state_are_torchruns(tmp_path, release, script, ranks):
     installed, modules = unpack_code(release, tmp_path / "installed"), tmp_path / "modules"

@@ -6,13 +6,10 @@ import signal
 import subprocess
 import sys
 
-import pytest
-
 from gridctl.demo.night.fleet import JOB
 from support.fleets.restarting import restart_fleet
 
 
-@pytest.mark.rotating
 def test_one_stream_across_a_swap_and_a_restart():
     with restart_fleet(spares=1) as fleet:
         fleet.run_one_by_one("--max-restarts=3")

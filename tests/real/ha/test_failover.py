@@ -129,7 +129,6 @@ def exercise(fleet: CrashFleet, server: Postgres, cases: list[tuple[str, str, st
         assert it.finish() == 0
 
 
-@pytest.mark.rotating
 def test_a_sample(crashing: CrashFleet, server: Postgres) -> None:
     exercise(crashing, server, [("swap", "cut", "frozen")])
 

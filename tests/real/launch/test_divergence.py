@@ -8,7 +8,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, COMMAND, Training, Workstation
-from support.marks import in_full, in_rotation
+from support.marks import in_rotation
 
 SNAPSHOTS, CHECKPOINTS = 'snapshots = 5\ncheckpoints = "off"', 'snapshots = "off"\ncheckpoints = 10'
 SKIP, PAGE = '\ndivergence = "skip"', '\ndivergence = "page"'
@@ -59,7 +59,7 @@ def check_final_state(machine: Workstation, training: Training, kind: str, left_
 @pytest.mark.parametrize(
     ("kind", "settings", "what"),
     [
-        *in_full(("ddp", SNAPSHOTS, "batch")),
+        ("ddp", SNAPSHOTS, "batch"),
         *in_rotation(("fsdp", CHECKPOINTS, "batch"), ("ddp", SNAPSHOTS + PAGE, "scale")),
     ],
     ids=["nan", "fsdp-checkpoint", "spike"],

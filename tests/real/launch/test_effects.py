@@ -81,8 +81,7 @@ def stop(machine: Workstation, launcher: Launcher) -> None:
     assert launcher.status() != 0
 
 
-@pytest.mark.rotating
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [KINDS[0], *in_rotation(*KINDS[1:])])
 def test_a_job_is_one_run_through_a_stop_and_a_restart(machine, kind) -> None:
     training = Training(machine.folder, TRACKED, 1)
     first = machine.launch(command=(*COMMAND, kind))

@@ -10,7 +10,7 @@ from gridagent.node.exits import process
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Training, Workstation
-from support.marks import in_full, in_rotation
+from support.marks import in_rotation
 
 SLEEPS = "time.sleep({} * STEP_S / calls)"
 
@@ -32,7 +32,7 @@ def incident(machine: Workstation, kind: str) -> str:
 @pytest.mark.parametrize(
     ("words", "phase", "said"),
     [
-        *in_full(("ddp", "data", "% of the time for data; the job runs at")),
+        ("ddp", "data", "% of the time for data; the job runs at"),
         *in_rotation(
             ("ddp session", "data", "s of each step for data"),
             ("fsdp session", "compute", "computes"),
@@ -106,8 +106,7 @@ def test_uneven_batches_stages_evaluations_and_saves_accuse_nobody(machine, word
     assert machine.data("incidents", "--all") == []
 
 
-@pytest.mark.rotating
-@pytest.mark.parametrize("words", ["ddp wandb workers", "fsdp session"])
+@pytest.mark.parametrize("words", ["ddp wandb workers", *in_rotation("fsdp session")])
 def test_a_hang_is_located_beside_a_tracker_before_it_is_restarted(machine, words) -> None:
     training = Training(machine.folder, JOBS / "troubled.py", 2)
     companions = str(Path(sys.prefix) / "companions")

@@ -39,7 +39,6 @@ def finish(machine: Workstation, training: Training, *arguments: str) -> None:
     training.check_against_torchrun(machine.folder.parent / "reference", *arguments)
 
 
-@pytest.mark.rotating
 def test_a_kill_goes_back_to_a_snapshot_and_then_to_a_checkpoint(machine, monkeypatch) -> None:
     training = prepared(machine, monkeypatch, 'snapshots = 10\ncheckpoints = 10\noverhead = "0.01%"')
     machine.launch("--nproc-per-node=2", command=(*COMMAND, "Quantised"))

@@ -48,7 +48,6 @@ def aborts(fleet: TrainingFleet, run: Run, damage: str, named: tuple[str, ...]) 
     assert report.reason
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("kind", ["ddp", *in_rotation("wide", "fsdp")])
 def test_each_damage_is_found_and_then_a_swap_succeeds(trained: TrainingFleet, kind: str) -> None:
     run = trained.start(Job(kind, steps=HANDOVER_STEPS * (len(DAMAGE[kind]) + 1)))
