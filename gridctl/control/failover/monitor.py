@@ -12,6 +12,7 @@ from gridagent.wire import StreamRecord
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.detect.job.dead_ranks import StalledJobs
+from gridctl.model.fleet import Job, Node
 from gridctl.model.health.findings import Decision, Output, Verdict
 from gridctl.model.runs import Incident
 
@@ -112,10 +113,10 @@ class StandbyMonitor(IncidentMonitor):
                 return
         self._held_records.append((time.monotonic(), record))
 
-    def _close_resolved(self) -> None:
+    def _close_resolved(self, known: list[Job], nodes: dict[str, Node]) -> None:
         if self._leads:
             with skip_if_refused("closing resolved incidents", repeats=True):
-                super()._close_resolved()
+                super()._close_resolved(known, nodes)
 
     def close_condition(self, node: str, rule: str, why: str, job: str = "") -> None:
         if self._leads:
