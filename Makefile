@@ -62,7 +62,7 @@ system-packages:
 	bash .ci/system-packages
 
 # What the tests outside the matrix need, beyond the sample's needs.
-test-tools: .venv/ready .venv/duckdb-1 .venv/deepspeed .venv/companions .venv/seaweedfs .venv/kubernetes
+test-tools: .venv/ready .venv/duckdb-1 .venv/old-typer .venv/deepspeed .venv/companions .venv/seaweedfs .venv/kubernetes
 
 matrix-tools: .venv/with-torchtitan test-tools .venv/apptainer .venv/conda .venv/public .venv/launchers .venv/torchao .venv/python-3.10 \
 	.venv/azurite $(RELEASES:%=.venv/releases/%)
@@ -220,6 +220,10 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 # Only Cosmic Ray's operators are used, and they need no more than this.
 .venv/mutants: | .venv/ready
 	$(INSTALL) --no-deps --upgrade --target $@ cosmic-ray==8.9.0 parso==0.8.8
+
+# The commands of earlier releases, which the tests of stored data run, use private names of this typer.
+.venv/old-typer: | .venv/ready
+	$(BIN)/python -m pip install -q --disable-pip-version-check --no-deps --target $@ typer==0.28.0
 
 # The oldest DuckDB that exports support, installed next to the current one (a 20 MB wheel).
 .venv/duckdb-1: .venv/ready

@@ -7,6 +7,7 @@ import pytest
 
 RELEASES = ("9a4530d", "dbd376b4", "20c8c06a", "dc8c3c4d", "8e324db7")
 HERE = Path(__file__).parent
+_OLD_TYPER = HERE.parents[1] / ".venv/old-typer/typer"
 
 
 def having(fixture: str) -> list[Path]:
@@ -16,12 +17,18 @@ def having(fixture: str) -> list[Path]:
 
 
 def unpack_code(commit: str, folder: Path) -> Path:
-    """Write a commit's files into the folder, and return it. Skips the test in a clone without history."""
+    """Write a commit's files into the folder, with the typer that they need, and return it.
+
+    Skips the test in a clone without history.
+    """
+    if not _OLD_TYPER.exists():
+        pytest.skip("needs `make .venv/old-typer`")
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], capture_output=True)
     if archive.returncode:
         pytest.skip(f"this copy of the repository lacks commit {commit}")
     folder.mkdir(exist_ok=True)
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    (folder / "typer").symlink_to(_OLD_TYPER)
     return folder
 
 
