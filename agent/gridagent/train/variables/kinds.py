@@ -41,7 +41,7 @@ FIXED = "("
 _CONTAINERS: tuple[type, ...] = (dict, list, set, deque)
 _PLAIN_LIBRARY_CLASSES = (types.SimpleNamespace, Namespace, UserDict, UserList, ChainMap)
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training", "_modules", "_parameters", "_buffers"}
-#: Set by torch, schedulers and scalers, or moved by `state/inventory.py`.
+#: Set by torch, schedulers and scalers, or moved by `rank/inventory.py`.
 _OPTIMIZER_INTERNALS = frozenset(("step", "_opt_called", "grad_scale", "found_inf", "_warned_capturable"))
 
 _CSV_READER = type(csv.reader(()))
