@@ -19,9 +19,13 @@ from pathlib import Path
 from gridagent.train import CONTEXT, Session
 from gridagent.train.frameworks.run import wrap
 from gridagent.train.handover import driver
-from gridagent.train.programs.script import run_script
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.between_steps import CollectiveLog
+
+try:
+    from gridagent.train.programs.script import run_script
+except ModuleNotFoundError:  # tests/compatibility begins its jobs under earlier releases
+    from gridagent.train.auto import run_script
 
 FOLDER = Path(sys.argv[1])
 #: Enough for the watch that follows a cutover.
