@@ -143,8 +143,11 @@ def test_a_deleted_pod_a_killed_pod_and_the_controllers_pod_are_replaced(job) ->
     training.advances()
     first, second, spare = map(job.pod, range(3))
     job.is_protected(first)
-    assert "job train has 2 ranks on 2 nodes, and 1 spare node; it is a new job" in job.log(first)
-    page_shows("deploy/kubernetes.md", job.log(first))
+    if "spare node" in job.log(first):
+        assert "job train has 2 ranks on 2 nodes, and 1 spare node; it is a new job" in job.log(first)
+        page_shows("deploy/kubernetes.md", job.log(first))
+    else:  # training waits only a few seconds for a spare's pod
+        job.says(spare, "joins the running job train as a spare")
 
     job.kubectl("delete", "pod", second)
     training.advances()
