@@ -48,8 +48,9 @@ def strike(moment, step):
 
 
 def may_go(session):
-    if session.generation != seen["generation"]:
-        seen.update(generation=session.generation, until=session.step + WATCHED_STEPS)
+    generation = session.generation if hasattr(session, "generation") else session.epoch  # before 0.4.0
+    if generation != seen["generation"]:
+        seen.update(generation=generation, until=session.step + WATCHED_STEPS)
     leader, wanted = session.standbys.leader, FOLDER / f"wanted-{session.step}"
     is_proving = hasattr(session, "proofs") and session.proofs.is_leading  # 0.1.0 has none
     if session.attention or is_proving or (leader and not leader.settled.is_set()):
