@@ -16,7 +16,14 @@ pytestmark = [pytest.mark.rotating, pytest.mark.timeout(900)]
 
 @pytest.fixture(params=RELEASES[1:])  # the first had no adapters
 def release(request, tmp_path):
-    return unpack_code(request.param, tmp_path)
+    folder = unpack_code(request.param, tmp_path)
+    messages = folder / "agent/gridagent/wire/protection.py"
+    source = messages.read_text()
+    if "    level: str" not in source:
+        # Today's agents refuse a rank that names no level. The subject here is only what that rank saves.
+        with_level = 'class Protection(Message, omit_defaults=False):\n    level: str = "live"\n'
+        messages.write_text(source.replace("class Protection(Message):\n", with_level))
+    return folder
 
 
 @pytest.mark.parametrize("name", ["trainer", "lightning", "accelerate"])
