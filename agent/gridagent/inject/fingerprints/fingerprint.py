@@ -225,7 +225,8 @@ def _is_lost(name: str, entry: str, values: Values) -> bool:
     checksum, _, owner_length = entry.partition(" ")
     if name in values.plain:
         return _checksum(values.plain[name]) != checksum
-    return name[: int(owner_length)] in values.objects and name not in values.objects
+    is_there = name in values.objects or name in values.skipped
+    return name[: int(owner_length)] in values.objects and not is_there
 
 
 def _differing(saved: Mapping[str, str], now: Mapping[str, str], *, is_complete: bool = False) -> list[str]:

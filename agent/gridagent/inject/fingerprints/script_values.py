@@ -60,10 +60,12 @@ class Values:
         self.owners: dict[str, str] = {}  #: for each of those, the object that holds it
         self.elements: dict[str, int] = {}  #: of the tensors of floats
         self.objects: set[str] = set()
+        self.skipped: set[str] = set()  #: the names of the skipped objects that it has met
         self.files: dict[str, open_files.Place] = {}
         self.data: dict[str, object] = {}  #: loaders and data sets
         self._own_attributes = own_attributes or {}
         self._samples: dict[str, torch.Tensor] = {}
+        self._skipped_ids = set(skipped)
         self._seen = set(skipped)
         self._todo = collections.deque(roots.items())
         self._seen.update(map(id, roots.values()))
@@ -81,6 +83,8 @@ class Values:
             kind.__module__ == "numpy" and kind.__name__ != "ndarray" and _is_number(value)
         ):
             self.plain[name], self.owners[name] = value, owner
+        elif id(value) in self._skipped_ids:
+            self.skipped.add(name)
         elif id(value) in self._seen:
             return
         elif issubclass(kind, torch.Tensor):

@@ -15,6 +15,7 @@ import importlib.util
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -38,6 +39,7 @@ _STEPS, _SAVE_STEPS, _WIDTH, _SAMPLES = 6, 4, 8, 64
 _ROOM_BYTES = 1 << 30
 _sessions: list[Any] = []  #: that the steps have run in
 _steps_run: list[None] = []
+_after_last_step: list[Callable[[], None]] = []  #: what the session is to run at that boundary
 
 
 class _Model(nn.Module):
@@ -49,7 +51,9 @@ class _Model(nn.Module):
     def forward(self, inputs: torch.Tensor) -> dict[str, torch.Tensor]:
         _steps_run.append(None)
         if library := sys.modules.get("gridagent.train"):
-            _sessions.append(library.CONTEXT.session)
+            _sessions.append(session := library.CONTEXT.session)
+            while session and len(_sessions) == _STEPS and _after_last_step:
+                session.runtime.mailbox.post(_after_last_step.pop())
         return {"loss": nn.functional.mse_loss(self.layers(inputs), inputs.sin())}
 
 
@@ -151,8 +155,12 @@ def _try_live(framework: str) -> None:
 
 
 def _try_checkpoint(framework: str) -> None:
+    """The state is loaded within the run, since Lightning drops its fetcher at the end of one."""
+    loads: list[None] = []
+    load_own_copy = importlib.import_module("gridagent.train.transport.partial").load_own_copy
+    _after_last_step.append(lambda: loads.append(load_own_copy(_sessions[-1].state)))
     _train_with_session(framework)
-    importlib.import_module("gridagent.train.transport.partial").load_own_copy(_sessions[-1].state)
+    _expect(bool(loads), "the state was not loaded")
 
 
 def _try_framework_save(framework: str) -> None:

@@ -331,7 +331,9 @@ class _TitanRun(Run):
     # A new process.
 
     def _late_profiler(self, start: Callable[..., Any], *args: Any, **kwargs: Any) -> _LateProfiler:
-        return _LateProfiler(functools.partial(start, *args, **kwargs), self._trainer)
+        profiler = _LateProfiler(functools.partial(start, *args, **kwargs), self._trainer)
+        self.session.state.own_objects.append(profiler)  # the rank has None in its place, or a profiler
+        return profiler
 
     def start_callbacks(self, *, reporting: bool) -> None:
         metrics = self._trainer.metrics_processor
