@@ -136,7 +136,6 @@ def test_losses_files_output_signals_and_status_are_the_same(tmp_path, companion
     assert (bare.status, len(bare.losses[0].split())) == (0, 60)
     assert SHOWN.get(companion, "step 40") in "\n".join(bare.output)
     assert SAVED.get(companion, "train.py") in "\n".join(bare.files)
-    protected = run(tmp_path / "protected", WAYS[way], companion, variant)
-    # By this tag, a later start finds the job's run in MLflow.
-    files = [name for name in protected.files if not name.endswith("/tags/gridctl.run")]
-    assert protected._replace(files=files) == bare
+    if companion == "mlflow":  # by this tag, a later start finds the job's run
+        bare = bare._replace(files=sorted([*bare.files, "mlruns/0/_/tags/gridctl.run"]))
+    assert run(tmp_path / "protected", WAYS[way], companion, variant) == bare

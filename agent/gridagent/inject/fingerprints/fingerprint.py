@@ -106,9 +106,12 @@ class Fingerprinter:
 
     def check_script(self, saved: Fingerprint) -> list[Difference]:
         """Like `check`, but only for the script's variables, its open files and its data."""
-        values = _values_of(self._subject())
+        subject = self._subject()
+        values = _values_of(subject)
         variables = saved.get(VARIABLES, {})
-        lost = [name for name, entry in variables.items() if _is_lost(name, entry, values)]
+        own_ids = set(map(id, subject.own_objects))
+        checked = (name for name in variables if values.skipped.get(name) not in own_ids)
+        lost = [name for name in checked if _is_lost(name, variables[name], values)]
         # A rank that has moved has the start-up values of its first process.
         self._at_start = {
             **{name: value for name, value in values.plain.items() if name not in variables},
@@ -225,8 +228,7 @@ def _is_lost(name: str, entry: str, values: Values) -> bool:
     checksum, _, owner_length = entry.partition(" ")
     if name in values.plain:
         return _checksum(values.plain[name]) != checksum
-    is_there = name in values.objects or name in values.skipped
-    return name[: int(owner_length)] in values.objects and not is_there
+    return name[: int(owner_length)] in values.objects and name not in values.objects
 
 
 def _differing(saved: Mapping[str, str], now: Mapping[str, str], *, is_complete: bool = False) -> list[str]:

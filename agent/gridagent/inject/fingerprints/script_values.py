@@ -60,7 +60,7 @@ class Values:
         self.owners: dict[str, str] = {}  #: for each of those, the object that holds it
         self.elements: dict[str, int] = {}  #: of the tensors of floats
         self.objects: set[str] = set()
-        self.skipped: set[str] = set()  #: the names of the skipped objects that it has met
+        self.skipped: dict[str, int] = {}  #: the ids of the skipped objects that it has met
         self.files: dict[str, open_files.Place] = {}
         self.data: dict[str, object] = {}  #: loaders and data sets
         self._own_attributes = own_attributes or {}
@@ -84,7 +84,7 @@ class Values:
         ):
             self.plain[name], self.owners[name] = value, owner
         elif id(value) in self._skipped_ids:
-            self.skipped.add(name)
+            self.skipped[name] = id(value)
         elif id(value) in self._seen:
             return
         elif issubclass(kind, torch.Tensor):
