@@ -40,6 +40,11 @@ def test_the_only_node_never_trains_beside_its_successor(keeper) -> None:
 
 
 @pytest.mark.costly
+def test_the_history_has_a_restart_whose_records_never_reached_the_bucket() -> None:
+    assert "the records of that were lost" in play("--keeper=bucket", "--log", "leading-spare-lost")
+
+
+@pytest.mark.costly
 @pytest.mark.parametrize("keeper", ["bucket", *in_full("folder", "node")])
 def test_the_simulation_patches_no_module_and_no_class(keeper, tmp_path) -> None:
     assert play("only-node-lost", keeper, str(tmp_path), module="support.simulation.patches") == "checked\n"

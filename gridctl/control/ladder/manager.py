@@ -16,7 +16,7 @@ from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.known import KnownFleet
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.incidents.monitor import IncidentMonitor
-from gridctl.control.ladder import accounts, records, resuming, starts
+from gridctl.control.ladder import accounts, records, resuming, starts, unrecorded
 from gridctl.control.ladder.blame import Blame
 from gridctl.control.ladder.cancels import Cancel
 from gridctl.control.ladder.endings import end_job
@@ -70,6 +70,7 @@ class Ladder:
         self._parts = fleet, ops, monitor, runs, self._observer, allocations
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: by job and purpose
         self._errors: dict[tuple[str, str], str] = {}
+        self._recorded: tuple[str, int] | None = None  #: a launch and attempt that the journal explains
         self._sending = asyncio.Semaphore(_ROSTERS_AT_ONCE)
         monitor.report_hang = self._report_hang
         monitor.is_alive = lambda job: faults.is_alive(self._observer.of(job), fleet.policy.hangs)
@@ -161,6 +162,7 @@ class Ladder:
         accounts.note_own_fault(self._fleet, launch)
         accounts.note_report(self._fleet, launch)
         accounts.note_rulings(self._fleet, launch)
+        self._note_unrecorded_restart(launch)
         absent = observed.job.absent if observed.job and observed.ranks else []
         watched = Watched(
             has_finished=observed.finished_ranks + len(absent) == launch.world_size,
@@ -177,6 +179,12 @@ class Ladder:
             self._spawn(job, "rosters", lambda: self._send_rosters(job, changes))
         elif starts.awaits_test(observed):
             self._spawn(job, "test", lambda: self._test_and_begin(job, observed))
+
+    def _note_unrecorded_restart(self, launch: Launch) -> None:
+        if self._fleet.home.job and self._recorded != (launch.id, launch.attempt):
+            with skip_if_refused(f"journaling a restart of {launch.job}", repeats=True):
+                if unrecorded.note_restart(self._fleet.state, launch):
+                    self._recorded = launch.id, launch.attempt
 
     async def _end_finished(self, job: str, observed: JobObservation, end: JobDecision) -> None:
         """The ranks' last reports may not be in the journal yet."""

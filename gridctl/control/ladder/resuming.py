@@ -80,7 +80,7 @@ def has_progressed(recovery: LadderRecovery, plan: Plan, observed: JobObservatio
     if any(map(_reports_steps, started)) and observed.now_unix_s < recovery.progress_due_unix_s:
         return any(_steps_of_framework(runner) for runner in started)
     is_waiting = any(rank.protection.resuming for rank in observed.ranks)
-    return not is_waiting and any(map(_has_trained, started))
+    return not is_waiting and any(map(has_trained_since_start, started))
 
 
 def _has_skipped_training(observed: JobObservation) -> bool:
@@ -88,7 +88,8 @@ def _has_skipped_training(observed: JobObservation) -> bool:
     return any(report.has_skipped_training for report in reports)
 
 
-def _has_trained(runner: Runner) -> bool:
+def has_trained_since_start(runner: Runner) -> bool:
+    """Return whether the runner's present process has got past its start-up."""
     status = runner.of
     has_said_so = status.level is not None and status.level.report.has_trained
     return has_said_so or status.activity.trained_unix_s > status.started_unix_s

@@ -10,6 +10,7 @@ from gridagent.job.status import EXIT_LEFT, EXIT_REQUEUE
 from gridctl.common import shared_files
 from gridctl.control.in_folder import HistoryReader
 from gridctl.control.incidents import digests
+from gridctl.control.ladder import unrecorded
 from gridctl.detect.job.dead_ranks import RESUMED
 from gridctl.home import Home
 from gridctl.model import topics
@@ -334,6 +335,13 @@ def digest_is_true(job: Job, episodes: list[Episode]) -> Iterator[str]:
             yield f"the job has finished without a node, but the digest asks for a person: {waiting.title}"
 
 
+def records_are_lost_only_with_their_node(job: Job, episodes: list[Episode]) -> Iterator[str]:
+    """No restart is listed without its cause, unless the node that kept the journal may have gone."""
+    may_be_lost = job.keeper != FOLDER and any(one.name in (*_OF_NODES, *_SILENCING) for one in episodes)
+    if not may_be_lost and any(unrecorded.CAUSE in line for line in LOG.lines):
+        yield "the journal says that records of a restart were lost, but no node has taken them along"
+
+
 def time_lost_was_lost(job: Job, _episodes: list[Episode]) -> Iterator[str]:
     """Within the time that a fault is said to have cost, the job has got no further than before.
 
@@ -447,6 +455,7 @@ ALL = (
     one_acts_and_one_owns,
     saved_work_is_kept,
     digest_is_true,
+    records_are_lost_only_with_their_node,
     time_lost_was_lost,
     lost_node_is_named_rightly,
     resumed_job_has_got_on,
