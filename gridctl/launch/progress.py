@@ -165,6 +165,7 @@ class FaultAnnouncer:
         self._began_unix_s = began_unix_s
         self._over_unix_s: dict[str, float] = {}  #: by a fault's key: since when its cost is awaited
         self._untold: set[str] = set()  #: the keys of the faults whose first line is yet to be printed
+        self._recovered: set[str] = set()  #: the keys of those that the log has last called recovered
         self._paged: set[tuple[str, bool]] = set()
         self._warned: set[str] = set()  #: the incidents of the suspicions that last
 
@@ -194,13 +195,23 @@ class FaultAnnouncer:
             if not mark.result and self._is_over(key, fault, look, is_last):
                 mark = replace(mark, result=_result(fault))
                 lines += [_over_line(as_told)] if is_news and fault.outcome != GAVE_UP else []
-            elif mark.result and fault.outcome == RECOVERED:
-                mark = replace(mark, result=_result(fault))  # a proof may be late
+            elif mark.result and fault.outcome in (RECOVERED, FAILED_AGAIN, BEGAN_AGAIN):
+                mark = replace(mark, result=_result(fault))  # a proof may be late, and so may the next fault
+                lines += (
+                    [_over_line(as_told)] if key in self._recovered and fault.outcome != RECOVERED else []
+                )
+            self._note_outcome(key, is_recovered=bool(mark.result) and is_news and fault.outcome == RECOVERED)
             marks[places[key]] = mark
         merged = self._untold - faults.keys()  # another fault's recovery tells of these
         self._untold -= merged
         marks = sorted((mark for mark in marks if mark.key not in merged), key=lambda mark: mark.t_unix_s)
         return replace(progress, marks=marks[-MARKS_MAX:]), [*lines, *self._pages(look.digest)]
+
+    def _note_outcome(self, key: str, *, is_recovered: bool) -> None:
+        if is_recovered:
+            self._recovered.add(key)
+        else:
+            self._recovered.discard(key)
 
     def _is_over(self, key: str, fault: FaultRecord, look: ControllerView, is_last: bool) -> bool:
         if fault.outcome == RUNNING or (fault.outcome == GAVE_UP and not is_last):  # a person may yet help

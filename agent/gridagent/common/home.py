@@ -113,9 +113,11 @@ class Home:
         try:
             config, warnings = toml_file.convert(toml_file.Document(self.config_file), AgentConfig)
         except FileNotFoundError:
-            in_pod = "; in a training pod, run `gridagent pod`" if os.path.isdir(self.pods) else ""
+            other = ". Without a fleet, start the job with `gridctl launch`"
+            if os.path.isdir(self.pods):
+                other = "; in a training pod, run `gridagent pod`"
             raise ConfigError(
-                f"{self.config_file} is missing: create it (node, listen), or run `gridagent join`{in_pod}"
+                f"{self.config_file} is missing: create it (node, listen), or run `gridagent join`{other}"
             ) from None
         for warning in warnings:
             if warning not in self.config_warnings:

@@ -285,7 +285,12 @@ def export(
     if module and form is ExportFormat.dcp:
         raise UsageError("--module needs --format safetensors: a DCP folder has all modules")
     request, folder = CheckpointRequest(name=name, force=force), folder.absolute()
-    exporting.check_possible(folder, form)
+    try:
+        exporting.check_possible(folder, form)
+    except UsageError as error:
+        if hint := _framework_save(ended):  # then nothing is worth installing
+            error.add_note(hint)
+        raise
     with contextlib.ExitStack() as cleanup:
         source: offline.OfflineSource | exporting.ControllerSource
         if backup and places:

@@ -11,7 +11,7 @@ from gridagent.wire import StepEntry
 from gridctl.common.job_progress import JobProgress, Line, Point
 from gridctl.launch import progress
 from gridctl.launch.progress import POINTS_MAX, ControllerView, FaultAnnouncer
-from gridctl.model.display.digest import GAVE_UP, RECOVERED, Digest, FaultRecord
+from gridctl.model.display.digest import FAILED_AGAIN, GAVE_UP, RECOVERED, Digest, FaultRecord
 from gridctl.model.fleet import Job
 
 T0 = 1_800_000_000.0
@@ -42,6 +42,16 @@ def test_a_fault_is_told_when_it_is_seen_and_when_its_cost_is_known_also_by_a_ne
     assert "incident report i-1" in line
     assert told(FaultAnnouncer(T0), state, look(10, replace(going, lost_s=2.5)))[1] == []
     assert state.lost_s == 2.5
+
+
+def test_a_recovery_that_fails_again_is_taken_back_in_the_log_and_on_the_jobs_page():
+    announcer = FaultAnnouncer(T0)
+    recovered = replace(KILL, outcome=RECOVERED, rung="restart", lost_s=2.5)
+    state, _ = told(announcer, BEGUN, look(8, recovered))
+    state, (line,) = told(announcer, state, look(9, replace(recovered, outcome=FAILED_AGAIN)))
+    assert "has come back: failed again before any progress" in line
+    assert "recovered" not in state.marks[-1].result
+    assert told(announcer, state, look(10, replace(recovered, outcome=FAILED_AGAIN)))[1] == []
 
 
 def test_a_death_that_the_peers_notice_first_is_told_once_with_its_cause():
