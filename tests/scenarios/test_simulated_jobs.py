@@ -100,7 +100,6 @@ WITHOUT_STORY = [
 ]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(("minutes", "keeper", "seeds"), WITHOUT_STORY)
+@pytest.mark.parametrize(("minutes", "keeper", "seeds"), in_rotation(*WITHOUT_STORY))
 def test_seeds_that_have_found_a_fault(minutes, keeper, seeds) -> None:
     assert "FAILS" not in play(f"--minutes={minutes}", f"--keeper={keeper}", *seeds.split())
