@@ -17,6 +17,7 @@ from gridctl.detect.fleet.grouping import Grouper, Relation, new_incident, opens
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import (
+    ENDED,
     EXIT,
     KINDS,
     OUTCOME_TOPICS,
@@ -383,6 +384,8 @@ class IncidentMonitor:
             fate = self._stalls.outcome(incident.job, incident.node)
             if recovery and recovery.tried and not recovery.gave_up and fate != REPLACED:
                 continue  # a restart ends the ranks and starts others, which is neither an end nor a step
+            if fate == ENDED and not (recovery and recovery.gave_up) and _awaits_restart(incident.job, nodes):
+                continue
             if fate == RESUMED and not self._has_stepped(incident, known, nodes):
                 continue
             if fate and not unended.intersection(incident.runs) and not self.is_undecided(incident.job):
@@ -542,3 +545,11 @@ def _opening_record(name: str, output: Output) -> IncidentRecord:
     """Return the journal record that opens an incident for `output`."""
     record = IncidentRecord(incident=name, state="open", kind=output.kind, title=title(output))
     return replace(record, node=output.node, job=output.job, t_unix_s=output.t_unix_s)
+
+
+def _awaits_restart(job: str, nodes: dict[str, Node]) -> bool:
+    """Return whether a runner holds the place of a dead rank. A run may keep the ladder from it."""
+    runners = (
+        one for node in nodes.values() if node.reachable and node.status for one in node.status.runners
+    )
+    return any(one.job == job and one.connected and one.state == "failed" for one in runners)

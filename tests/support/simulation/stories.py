@@ -359,6 +359,19 @@ def _fail_again_after_losing_node(job: Job, faults: Faults) -> None:
     faults.begin("kill_runner", machine=cues.node_of(job, 1)).join()
 
 
+def _lose_all_ranks_behind_a_run(job: Job, faults: Faults) -> None:
+    """A stalled folder holds up the run that has just recovered the job, while both ranks die."""
+    CLOCK.sleep(40)
+    faults.begin("kill_rank", machine=cues.node_of(job, 1))
+    cues.journaled(faults, "step cut done")
+    (follower,) = cues.followers(job)
+    stall = faults.begin("stall_mount", length_s=60, machine=follower)
+    for rank in (1, 0):
+        faults.begin("kill_rank", machine=cues.node_of(job, rank))
+        CLOCK.sleep(6)
+    stall.join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -473,6 +486,7 @@ KNOWN = {
         _lose_node_behind_checkpoint,
         rungs=_LIVE,
     ),
+    "live-all-die-behind-a-run": Story(_script(LIVE), 2, 0, _lose_all_ranks_behind_a_run),
     "live-failed-again-after-loss": Story(
         _script(LIVE, step_s=25.0, start_s=15.0, save_every=1), 2, 1, _fail_again_after_losing_node
     ),
