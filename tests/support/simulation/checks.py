@@ -242,14 +242,21 @@ def one_acts_and_one_owns(job: Job, episodes: list[Episode]) -> Iterator[str]:
 
 
 def _runs_that_miss_bucket(job: Job, episodes: list[Episode]) -> set[str]:
-    """A recovery does not wait for the bucket. So a host that is lost just then takes its records along."""
+    """A recovery does not wait for the bucket. So a host that is lost just then takes its records along.
+
+    To a node that comes while the whole job is suspended, the host is lost too. The host learns that only
+    from its next request, and until then it acts with all its nodes.
+    """
     agents = [machine.agent for machine in job.world.machines.values() if machine.agent and job.bucket]
     operations = [record for agent in agents for record in agent.spool.records if record.kind == "op"]
-    gaps = [one for one in episodes if one.name in (*_OF_NODES, "stall_mounts")]
+    gaps = [
+        (one.began_s - _MIRROR_S, one.ended_s) for one in episodes if one.name in (*_OF_NODES, "stall_mounts")
+    ]
+    gaps += [(one.ended_s, one.ended_s + _MIRROR_S) for one in episodes if one.name == "suspend_job"]
     return {
         record.v["run"]
         for record in operations
-        if any(one.began_s - _MIRROR_S < record.t_unix_s - EPOCH_UNIX_S < one.ended_s for one in gaps)
+        if any(began_s <= record.t_unix_s - EPOCH_UNIX_S < ended_s for began_s, ended_s in gaps)
     }
 
 
