@@ -255,6 +255,10 @@ class JournalState(FoldedState):
         traits = self.run_outlines[run].plan.traits
         return traits.borrows or (traits.protects and self.runs[run][1].who == POLICY)
 
+    def has_ended(self, run: str) -> bool:
+        """Return whether this is a known run that has ended."""
+        return run in self.runs and self.runs[run][1].ended
+
     def unfinished_runs(self) -> Iterator[str]:
         """Return the ids of unfinished runs."""
         return iter([run for run in self.runs.unpacked if not self.runs[run][1].ended])

@@ -33,8 +33,10 @@ class Operations:
         role: Role,
         checks: Checks,
         new_id: Callable[[str, int], str],
+        has_ended: Callable[[str], bool],
     ) -> None:
         self.new_id = new_id  #: as in `JournalState`
+        self._has_ended = has_ended  #: of a run
         self._agents, self._lease, self._poll, self._role, self.checks = agents, lease, poll, role, checks
 
     async def take_lease(self, user: str, scope: Scope | None = None) -> None:
@@ -66,7 +68,7 @@ class Operations:
             call.deadline_s,
         )
         try:
-            status = await self._agents.operate(call.url, request)
+            status = await self.operate(call.url, request)
         except AgentRefused as error:
             raise Refused(error.code, f"{call.node}: {error.text}", held_by=error.held_by) from error
         except AgentUnreachable as error:
@@ -74,6 +76,19 @@ class Operations:
         if status.state != "done":
             raise Refused("step-failed", f"{call.node}: {status.error or status.state}")
         return status.value
+
+    async def operate(self, url: str, request: OpRequest) -> OpStatus:
+        """Like `Agents.operate`. A run that has ended while the node was away first loses its hold on it."""
+        try:
+            return await self._agents.operate(url, request)
+        except AgentRefused as error:
+            if not self._has_ended(error.held_by):
+                raise
+            end = OpRequest(
+                self.new_id("c", 8), error.held_by, request.fence, request.holder, POLICY, "run.end"
+            )
+        await self._agents.operate(url, end)
+        return await self._agents.operate(url, request)
 
     async def run_all(self, calls: list[Call], who: str, run: str = "") -> list[Any]:
         """Run operations concurrently. The first failure is raised after all have ended."""

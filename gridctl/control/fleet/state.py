@@ -77,7 +77,15 @@ class FleetState(KnownFleet):
         self.kubernetes = Cluster(lambda: self.config.kubernetes, home.config)
         self.poll = Poll(self.agents, self.kubernetes, self.clock, ports.lag_tick_s)
         self.poll.patience_s = self.lease.patience_s = self._patience_s
-        self.ops = Operations(self.agents, self.lease, self.poll, self.role, self.checks, self.state.new_id)
+        self.ops = Operations(
+            self.agents,
+            self.lease,
+            self.poll,
+            self.role,
+            self.checks,
+            self.state.new_id,
+            self.state.has_ended,
+        )
         self.catalogs = Catalogs(self.agents, self.poll, self.state)
         self.tenancy = Tenancy(self.poll, self.state.tenants, self.kubernetes, lambda: self.config.slurm)
         self.tenancy.define(tenants, self.policy)

@@ -152,7 +152,9 @@ def is_new(fault: Fault, recovery: LadderRecovery, plan: Plan, observed: JobObse
     is_behind = any(runner.of.attempt < fault.attempt for runner in observed.holders.values())
     # A runner that an earlier run had left stopped still looks so, until its next status.
     was_left_stopped = fault.kind == "interrupted" and fault.since_unix_s < recovery.resumed_unix_s
-    may_be_stale = is_behind or was_left_stopped or _is_same_exit(fault, recovery)
+    # A runner misses a lost node until it has a new roster.
+    is_same_loss = fault.kind == before.kind == "lost" and fault.node == before.node
+    may_be_stale = is_behind or was_left_stopped or is_same_loss or _is_same_exit(fault, recovery)
     if may_be_stale and observed.now_unix_s < recovery.resumed_unix_s + _STATUSES_S:
         return False
     is_later = fault.attempt > before.attempt or fault.launch != before.launch

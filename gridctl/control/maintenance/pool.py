@@ -25,10 +25,8 @@ from gridctl.model.fleet import Node, jobs
 from gridctl.model.maintenance import ACTIVE, OUT
 from gridctl.model.recovery.pool import Slot, SlotRow
 from gridctl.model.recovery.rehearsals import without_rehearsals
-from gridctl.model.runs import ENDS
 from gridctl.runbook import pool
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.engine.scope import Scope
 from gridctl.runbook.swap.owners import park_args
 
 _NODES_AT_ONCE = 16
@@ -254,23 +252,7 @@ class SparePool:
             await self._fleet.poll.poll_now({name})
         except GridctlError as error:
             self._why[name] = str(error)
-            if not await self._release(name, error):
-                await asyncio.sleep(_RETRY_S)
-
-    async def _release(self, name: str, error: GridctlError) -> bool:
-        """End the hold of a run that ended while the node was away. Return whether `error` was about one."""
-        fleet, user = self._fleet, f"pool-{name}"
-        run = error.held_by if isinstance(error, Refused) else ""
-        if not (run in fleet.state.runs and fleet.state.runs[run][1].state in ENDS):
-            return False
-        try:
-            await fleet.ops.take_lease(user, Scope.of_nodes([name]))
-            await fleet.ops.run(to_node(fleet.nodes[name], "run.end", "", {}), POLICY, run)
-        except Refused:
-            return False
-        finally:
-            await fleet.lease.drop(user)
-        return True
+            await asyncio.sleep(_RETRY_S)
 
     async def _park(self, name: str, at: int) -> None:
         """Count the attempt first, so that a restart of the controller grants no extra one."""

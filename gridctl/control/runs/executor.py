@@ -265,7 +265,7 @@ class Driver:
                 extends=call.kind in EXTENSIBLE,
             )
             try:
-                status = await self._fleet.agents.operate(call.url, request)
+                status = await self._fleet.ops.operate(call.url, request)
                 if status.state != "accepted":
                     return status
                 if status.progress:

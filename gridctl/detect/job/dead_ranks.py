@@ -155,6 +155,8 @@ class StalledJobs:
         elif job.name in self._restored:  # its ranks may be on nodes that have not reported yet
             death = None
         over = not death.others & alive if death else self._seen is not None and not alive
+        if death and alive and job.epoch > death.epoch >= 0:  # its survivors were replaced too, one by one
+            over = False
         if over:
             self._outcomes[job.name] = ENDED
         elif job.state == "training":

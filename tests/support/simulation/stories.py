@@ -372,6 +372,18 @@ def _lose_all_ranks_behind_a_run(job: Job, faults: Faults) -> None:
     stall.join()
 
 
+def _cut_off_in_watch_and_lose_leader(job: Job, faults: Faults) -> None:
+    """The follower misses the end of its recovery's run. The next controller has never heard the survivor."""
+    faults.begin("lose_leader", is_silent=False, delay_s=20).join()  # the spare, so that a rank's node leads
+    CLOCK.sleep(40)
+    (follower,) = (one.machine for one in job.world.training.living() if one.machine in cues.followers(job))
+    faults.begin("kill_rank", machine=follower)
+    cues.journaled(faults, "step watch started")
+    faults.begin("cut_control", length_s=30, machine=follower).join()
+    CLOCK.sleep(15)
+    faults.begin("lose_leader", is_silent=True, delay_s=20).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -487,6 +499,9 @@ KNOWN = {
         rungs=_LIVE,
     ),
     "live-all-die-behind-a-run": Story(_script(LIVE), 2, 0, _lose_all_ranks_behind_a_run),
+    "live-node-misses-end-of-run": Story(
+        _script(LIVE, step_s=2.0), 2, 1, _cut_off_in_watch_and_lose_leader, never_says=("no progress before",)
+    ),
     "live-failed-again-after-loss": Story(
         _script(LIVE, step_s=25.0, start_s=15.0, save_every=1), 2, 1, _fail_again_after_losing_node
     ),
