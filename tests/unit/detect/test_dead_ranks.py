@@ -209,3 +209,10 @@ def test_an_earlier_run_of_the_same_name_holds_no_rank(epoch: int, end: str, ste
         fleet(**earlier, **{f"n{n + 1}": {"ranks": [rank(n, state=item)]} for n, item in states}).values()
     )
     assert (job.state, [item.session for item in job.ranks]) == ("standing", ["s0", "s1", "s2"])
+
+
+def test_a_job_whose_survivors_were_replaced_unseen_has_not_ended() -> None:
+    stalls = StalledJobs()
+    stalls.update([job("standing", dead={1})], 1.0)
+    stalls.update([job("training", epoch=2, moved=dict.fromkeys(range(4), 2))], 2.0)
+    assert stalls.outcome("lm", "n1") == RESUMED
