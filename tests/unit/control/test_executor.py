@@ -162,10 +162,8 @@ def test_one_lost_reply_with_a_ranks_command_fails_no_call(timeouts, code):
         clock=SYSTEM_CLOCK,
         state=SimpleNamespace(runs={}, reasons={}),
         lease=SimpleNamespace(fence_on=lambda _: 1, holder="h"),
-        agents=SimpleNamespace(
-            launch=AsyncMock(side_effect=[*[AgentTimeout("timed out")] * timeouts, spec]),
-            operate=AsyncMock(return_value=done),
-        ),
+        agents=SimpleNamespace(launch=AsyncMock(side_effect=[*[AgentTimeout("timed out")] * timeouts, spec])),
+        ops=SimpleNamespace(operate=AsyncMock(return_value=done)),
     )
     call = to_node(fleet()["n4"], done.kind, JOB, {"launch": launch_reference("n2", spec)})
     ended = asyncio.run(Driver(world, "r1", plan_for(fleet()), "ann")._send("op", call))
