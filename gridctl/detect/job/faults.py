@@ -295,7 +295,7 @@ def _consequences(observed: JobObservation) -> Iterator[Fault]:
             early = f"rank {join_names(map(str, finished))} had exited with status 0"
             found = replace(found, kind="connection", text=f"{found.text}; {early}")
         yield found
-    for runner in observed.holders.values():
+    for runner in _runners_that_must_start(observed):
         is_left = runner.answers and runner.of.state == "stopped"
         if is_left and _age_s(observed, runner, runner.of.changed_unix_s) > SETTLE_S:
             since_unix_s = runner.local(runner.of.changed_unix_s)
@@ -304,6 +304,16 @@ def _consequences(observed: JobObservation) -> Iterator[Fault]:
         since_unix_s = observed.stepped_unix_s
         if observed.now_unix_s - since_unix_s > SETTLE_S:
             yield Fault(kind="connection", text="the ranks have lost a connection", since_unix_s=since_unix_s)
+
+
+def _runners_that_must_start(observed: JobObservation) -> list[Runner]:
+    """A spare's runner learns of its rank only from the order to start, which it may have missed."""
+    if (launch := observed.launch) is None:
+        return []
+    started = [runner.of for runner in launch.holders.values() if runner.of.attempt == launch.attempt]
+    has_trained = any(one.activity.trained_unix_s > one.started_unix_s for one in started)
+    lacks_rank = len(started) < launch.world_size and not has_trained
+    return launch.runners if lacks_rank else list(observed.holders.values())
 
 
 def _not_restored(observed: JobObservation) -> Iterator[Fault]:

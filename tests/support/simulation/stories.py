@@ -384,6 +384,17 @@ def _cut_off_in_watch_and_lose_leader(job: Job, faults: Faults) -> None:
     faults.begin("lose_leader", is_silent=True, delay_s=20).join()
 
 
+def _cut_off_spare_before_its_start(job: Job, faults: Faults) -> None:
+    """The next controller has never heard the lost node, so no runner that it knows has that rank."""
+    faults.begin("lose_leader", is_silent=False, delay_s=20).join()  # the spare, so that a rank's node leads
+    CLOCK.sleep(60)
+    working = {one.machine for one in job.world.training.living()}
+    (spare,) = (machine for machine in cues.followers(job) if machine not in working)
+    faults.begin("lose_leader", is_silent=False, delay_s=120)
+    cues.journaled(faults, "step stop done")
+    faults.begin("cut_control", length_s=9, machine=spare).join()
+
+
 def _nothing(_job: Job, _faults: Faults) -> None:
     """The script is the story."""
 
@@ -501,6 +512,9 @@ KNOWN = {
     "live-all-die-behind-a-run": Story(_script(LIVE), 2, 0, _lose_all_ranks_behind_a_run),
     "live-node-misses-end-of-run": Story(
         _script(LIVE, step_s=2.0), 2, 1, _cut_off_in_watch_and_lose_leader, never_says=("no progress before",)
+    ),
+    "spare-misses-its-start": Story(
+        _script(SESSION), 2, 1, _cut_off_spare_before_its_start, says=("a restart did not finish",)
     ),
     "live-failed-again-after-loss": Story(
         _script(LIVE, step_s=25.0, start_s=15.0, save_every=1), 2, 1, _fail_again_after_losing_node
