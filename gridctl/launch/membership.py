@@ -4,12 +4,14 @@ All of it happens in one thread. A folder that hangs must not keep a signal from
 """
 
 import logging
+import math
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from gridagent.job.decide import decide
 from gridagent.job.ending import accepts, binds
+from gridagent.job.timeouts import FENCE_S
 from gridagent.job.view import JobView, SilentHost
 from gridagent.wire.heartbeats import Member, Stop
 from gridagent.wire.runner import FolderNews
@@ -67,6 +69,8 @@ class Membership:
         self.has_told_fault = False  #: as in `Term`
         self.heard_s = self._clock.monotonic_s()  #: when a leader was last heard
         self.folder_news = FolderNews(self._clock.monotonic_s(), 0)
+        self._folder_asked_s = math.inf  #: when the last read that it has answered began
+        self._folder_back_s = -math.inf  #: when it first answered after its last outage
         self._job = job
         self._seat = seat
         self._own = own
@@ -192,9 +196,16 @@ class Membership:
             self._on_news()
 
     def _note_folder_news(self, record: Term, asked_s: float) -> None:
-        """While the leader takes this node for lost, a spare may be given its ranks."""
+        """While the leader takes this node for lost, a spare may be given its ranks.
+
+        It may also decide on that just as the folder answers again, and before it sees this node there.
+        """
         before = self.folder_news
-        heard_s = before.heard_s if self._seat.node in record.lost else asked_s
+        if asked_s - self._folder_asked_s > FENCE_S:
+            self._folder_back_s = asked_s
+        self._folder_asked_s = asked_s
+        is_in_doubt = self._seat.node in record.lost or asked_s - self._folder_back_s < FENCE_S
+        heard_s = before.heard_s if is_in_doubt else asked_s
         is_pause_news = record.pause_looks not in (0, self._pause_looks)
         self._pause_looks = record.pause_looks
         paused_s = heard_s if is_pause_news else before.paused_s

@@ -272,8 +272,14 @@ class IncidentMonitor:
             symptoms = [found for found in incident.findings if found.get("severity") != "info"]
             kinds = {found.get("kind") for found in symptoms if found.get("type") == "finding"}
             is_heard = incident.node not in self.rereading and self._watch.verdict(incident.node) != "blind"
-            if is_heard and kinds <= OF_SILENCE:
+            if is_heard and kinds - self._past_kinds(incident.node) <= OF_SILENCE:
                 close_incident(self._state, incident.id, f"{incident.node} answers again")
+
+    def _past_kinds(self, node: str) -> set[str]:
+        """A rank's death may have joined the node's incident, although another one has dealt with it."""
+        if any(recovery.fault.node == node for recovery in self._state.recoveries.open.values()):
+            return set()
+        return set(KINDS) - {found.kind for found in self.findings(node)}
 
     def set_policy(self, policy: DetectPolicy) -> None:
         """Switch to another policy, keeping existing findings."""
@@ -398,7 +404,9 @@ class IncidentMonitor:
         """
         symptom_unix_s = self._state.incidents.handling.symptom_unix_s.get(incident.id, 0.0)
         ranks = (rank for job in known if job.name == incident.job for rank in job.ranks)
-        training = (rank for rank in ranks if rank.state == "training" and not rank.protection.sessionless)
+        training = [rank for rank in ranks if rank.state == "training" and not rank.protection.sessionless]
+        if not training and incident.job in self._state.recoveries.open:
+            return False  # only the ladder follows ranks that report no steps
         return all(rank.t_step_unix_s - nodes[rank.node].skew_s > symptom_unix_s for rank in training)
 
     async def _until_proposed(self, incident: Incident, decision: Decision) -> None:
