@@ -6,7 +6,7 @@ usage: python benchmarks/budget.py [--frameworks trainer lightning session] [--l
 One script (`peers/deep_model.py`) runs on two ranks, under `gridctl launch` with its defaults and under
 torchrun. A sleep fills its steps up to the given time. Once gridctl has settled, the jobs take turns.
 
-steps       the mean of the paired turns, with its standard error. A snapshot that falls into one counts.
+steps       the mean of the paired turns, with its standard error. It includes slots, and any snapshot.
 saving      in addition, snapshots and checkpoints at their intervals, as the job has measured them
 with loss   both, and what one kill a day loses: half an interval, and a recovery that is timed at the end
 DCP         the same for a save's measured cost at its best interval, and a restart as long as the start-up

@@ -1,14 +1,18 @@
 """What a killed rank costs an unchanged Trainer script, with default settings, beside torchrun.
 
-usage: python benchmarks/kills.py [--layers 2 20] [--kills 10] [--seed 0]
+usage: python benchmarks/kills.py [--layers 2 20] [--width 128] [--levels live checkpoint] [--kills 10]
+                                  [--seed 0]
 
 `peers/killed_trainer.py` runs on two ranks, and one of them is killed at random times. Time lost runs from
 the kill until the job is back at the step that it had reached. Under torchrun, Trainer saves so
 often that its saves take 1 % of the time, which a first run measures. Under `gridctl launch` it never saves.
+Steps again are those that had ended before the kill, and end once more. `--layers 26 --width 512` has 1 GB of
+state.
 """
 
 import argparse
 import contextlib
+import itertools
 import math
 import os
 import random
@@ -20,6 +24,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
@@ -36,8 +41,20 @@ RECOVERY_S_MAX = 900.0
 TIMED_SAVES = 5
 
 
+class Size(NamedTuple):
+    layers: int
+    width: int
+
+
+class Loss(NamedTuple):
+    """What one kill has cost."""
+
+    time_s: float
+    steps_again: int
+
+
 @contextlib.contextmanager
-def under_torchrun(layers: int, save_steps: int) -> Iterator[Training]:
+def under_torchrun(size: Size, save_steps: int) -> Iterator[Training]:
     with tempfile.TemporaryDirectory() as folder:
         training = Training(Path(folder), SCRIPT, 2)
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
@@ -46,7 +63,7 @@ def under_torchrun(layers: int, save_steps: int) -> Iterator[Training]:
             "--nproc-per-node=2",
             "--max-restarts=100",
             "train.py",
-            str(layers),
+            *map(str, size),
             str(save_steps),
         ]
         # A store that all attempts share has the addresses of the last one.
@@ -60,21 +77,24 @@ def under_torchrun(layers: int, save_steps: int) -> Iterator[Training]:
 
 
 @contextlib.contextmanager
-def under_gridctl(layers: int) -> Iterator[Training]:
+def under_gridctl(size: Size, level: str) -> Iterator[Training]:
     with tempfile.TemporaryDirectory() as folder, workstation(Path(folder), is_quiet=True) as machine:
         training = Training(machine.folder, SCRIPT, 2)
-        machine.launch("--nproc-per-node=2", command=("python", "train.py", str(layers)))
+        flags = ("--nproc-per-node=2", f"--protect={level}")
+        machine.launch(*flags, command=("python", "train.py", *map(str, size)))
         yield training
 
 
-def save_steps_for(layers: int) -> int:
-    with under_torchrun(layers, 3) as training:
+def save_steps_for(size: Size) -> int:
+    with under_torchrun(size, 3) as training:
         training.advances(3 * TIMED_SAVES + 2)
+        rows = training.rows(0)
+        step_s = min(after[2] - before[2] for before, after in itertools.pairwise(rows))
         save_s = statistics.median(map(float, (training.folder / "out" / "saves-0.txt").read_text().split()))
-    return math.ceil(save_s / SHARE / max(0.1, 0.05 * layers))
+    return math.ceil(save_s / SHARE / step_s)
 
 
-def lost_s(training: Training, rank: int) -> float:
+def kill(training: Training, rank: int) -> Loss:
     """Kill a rank, and return how much later than without that the job ends its next step."""
     before = training.rows(0)
     step_s = (before[-1][2] - before[-5][2]) / 4
@@ -83,43 +103,45 @@ def lost_s(training: Training, rank: int) -> float:
     # One more step may end before the kill is felt.
     wait_for("the job is back", lambda: training.step() > reached + 6, RECOVERY_S_MAX)
     back_unix_s = max(t_unix_s for step, _, t_unix_s, _ in training.rows(0) if step == reached + 2)
-    return back_unix_s - reached_unix_s - 2 * step_s
+    steps = [row[0] for row in training.rows(0)[len(before) - 1 :]]
+    steps_again = sum(max(0, earlier + 1 - later) for earlier, later in itertools.pairwise(steps))
+    return Loss(back_unix_s - reached_unix_s - 2 * step_s, steps_again)
 
 
-def killed(training: Training, kills: int, seed: int) -> list[float]:
+def killed(training: Training, kills: int, seed: int) -> list[Loss]:
     chance = random.Random(seed)
     training.advances(5)
     time.sleep(SETTLE_S)
-    times_s = []
+    losses = []
     for _ in range(kills):
         time.sleep(chance.uniform(*GAP_S))
-        times_s.append(lost_s(training, chance.randrange(2)))
-    return times_s
+        losses.append(kill(training, chance.randrange(2)))
+    return losses
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--layers", nargs="+", type=int, default=[2, 20])
+    parser.add_argument("--width", type=int, default=128)
+    parser.add_argument("--levels", nargs="+", default=["live", "checkpoint"])
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     for layers in options.layers:
-        save_steps = save_steps_for(layers)
+        size = Size(layers, options.width)
+        save_steps = save_steps_for(size)
         print(f"{layers} layers; under torchrun, Trainer saves every {save_steps} steps", flush=True)
+        jobs = {"torchrun": under_torchrun(size, save_steps)}
+        jobs |= {level: under_gridctl(size, level) for level in options.levels}
         peer_s = 0.0
-        for name, job in (
-            ("torchrun", under_torchrun(layers, save_steps)),
-            ("gridctl", under_gridctl(layers)),
-        ):
+        for name, job in jobs.items():
             with job as training:
-                times_s = killed(training, options.kills, options.seed)
+                times_s, steps = zip(*killed(training, options.kills, options.seed), strict=True)
             mean_s = statistics.mean(times_s)
             peer_s = peer_s or mean_s
-            spread = f"{min(times_s):.1f} to {max(times_s):.1f}"
-            print(
-                f"  {name:9} lost {mean_s:5.1f} s a kill ({spread}), {mean_s / peer_s:.2f} of torchrun",
-                flush=True,
-            )
+            lost = f"lost {mean_s:5.1f} s a kill ({min(times_s):.1f} to {max(times_s):.1f})"
+            again = f"{min(steps)} to {max(steps)} steps again"
+            print(f"  {name:10} {lost}, {mean_s / peer_s:.2f} of torchrun; {again}", flush=True)
 
 
 if __name__ == "__main__":

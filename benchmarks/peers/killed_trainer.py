@@ -1,6 +1,6 @@
 """A Trainer script that knows nothing of gridctl, for `kills.py`.
 
-usage: killed_trainer.py LAYERS [SAVE_STEPS]
+usage: killed_trainer.py LAYERS WIDTH [SAVE_STEPS]
 
 With SAVE_STEPS it saves so often, and resumes from its newest complete checkpoint. A sleep fills each step up
 to 0.1 s, or to 0.05 s a layer. Each rank logs its steps, and rank 0 how long its saves take.
@@ -16,7 +16,8 @@ import torch
 import transformers
 
 layers = int(sys.argv[1])
-save_steps = int(sys.argv[2]) if sys.argv[2:] else 0
+width = int(sys.argv[2])
+save_steps = int(sys.argv[3]) if sys.argv[3:] else 0
 step_s = max(0.1, 0.05 * layers)
 rank = os.environ["RANK"]
 
@@ -41,7 +42,7 @@ class Log(transformers.TrainerCallback):
 
 
 transformers.set_seed(0)
-config = transformers.GPT2Config(vocab_size=256, n_positions=16, n_embd=128, n_layer=layers, n_head=2)
+config = transformers.GPT2Config(vocab_size=256, n_positions=16, n_embd=width, n_layer=layers, n_head=2)
 tokens = torch.randint(256, (4096, 16))
 arguments = transformers.TrainingArguments(
     "model",

@@ -16,9 +16,11 @@ from gridagent.wire import (
     Copy,
     Item,
     Schedule,
+    Snapshot,
     Vitals,
 )
 from gridagent.wire.preemption import StartAnswer
+from gridagent.wire.protection import SLOT
 from gridctl.errors import Refused
 from gridctl.model import topics
 from gridctl.model.fleet import Node, join_names
@@ -33,6 +35,8 @@ _LAG_STEPS = 32
 #: Retention keeps a checkpoint for a series' first suspicion and for this many of its latest.
 _SUSPICIONS = 3
 _POLICY = "policy"
+#: As in `Checkpointing`.
+Rewinds = list[tuple[int, int, int]]
 
 
 class Marks:
@@ -107,19 +111,43 @@ def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
         named[copy.shard.checkpoint].append(copy)
     found = []
     for series in by_series(_checkpoint(name, group, marks) for name, group in named.items()):
-        trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
-        histories = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
-        # The latest rewind wins.
-        rewinds = max(histories, key=lambda history: history[-1][1] if history else -1)
-        marked = [
-            replace(
-                c, abandoned=any(first <= c.epoch <= last and c.step > step for first, last, step in rewinds)
-            )
-            for c in series
-        ]
+        rewinds = rewinds_of(series, marks)
+        marked = [replace(c, abandoned=_is_abandoned(c.epoch, c.step, rewinds)) for c in series]
         kept = dict(_protected(marked, marks))
         found += [replace(checkpoint, kept=kept.get(checkpoint.id, "")) for checkpoint in marked]
     return found
+
+
+def rewinds_of(series: Sequence[Checkpoint], marks: Marks) -> Rewinds:
+    """Return what a series has rolled back. The latest rewind wins."""
+    trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
+    histories = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
+    return max(histories, key=lambda history: history[-1][1] if history else -1)
+
+
+def _is_abandoned(epoch: int, step: int, rewinds: Rewinds) -> bool:
+    return any(first <= epoch <= last and step > kept for first, last, kept in rewinds)
+
+
+def newest_slots(
+    by_node: Mapping[str, Sequence[Snapshot]], homes: Mapping[int, str], after: Checkpoint, rewinds: Rewinds
+) -> tuple[int, int] | None:
+    """Return the generation and the step of the newest slots that all ranks have, if a checkpoint is older.
+
+    `homes` has each rank's node. Its slots must lie there, since they have no signature.
+    """
+    ranks = defaultdict(set)
+    for node, slots in by_node.items():
+        for slot in slots:
+            if (slot.tier, slot.series, homes.get(slot.rank)) == (SLOT, after.series, node):
+                ranks[slot.epoch, slot.step].add(slot.rank)
+    usable = (
+        (epoch, step)
+        for (epoch, step), found in ranks.items()
+        if found == homes.keys() and len(homes) == after.world_size
+        if epoch >= after.epoch and step > after.step and not _is_abandoned(epoch, step, rewinds)
+    )
+    return max(usable, default=None)
 
 
 def by_series(checkpoints: Iterable[Checkpoint]) -> list[list[Checkpoint]]:

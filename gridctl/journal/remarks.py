@@ -1,6 +1,7 @@
 """Fold the journal into the remarks on each job: its doubtful recoveries, and its divergence. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -33,12 +34,14 @@ class RemarkRecords:
             case Note(job=str(job)):
                 self._take_note(record, job, t_unix_s)
             case CheckpointRecord(state="verified" | "rejected" | "failed"):
-                notes = map(str, record.rest.get("notes") or ())
-                caveats = [one.removeprefix(NOT_IDENTICAL) for one in notes if one.startswith(NOT_IDENTICAL)]
+                caveats = _caveats_in(record.rest)
                 self._caveats.pop(record.path, None)
                 self._caveats |= {record.path: caveats} if caveats else {}
-            case Audit(what="checkpoint-restore", state="committed", id=str(checkpoint)):
-                if caveats := self._caveats.pop(checkpoint, []):
+            case Audit(what="checkpoint-restore", state="committed", id=str(checkpoint), rest=details):
+                caveats = self._caveats.pop(checkpoint, [])
+                if "slots" in details:  # they have no trial of their own
+                    caveats = _caveats_in(details)
+                if caveats:
                     self.restored[checkpoint.partition("@")[0]] = caveats
 
     def _take_note(self, note: Note, job: str, t_unix_s: float) -> None:
@@ -80,3 +83,8 @@ class RemarkRecords:
         """Return `of` for each job that has any."""
         names = sorted(self._doubts.keys() | self._diverged.keys())
         return {job: found for job in names if (found := self.of(job, since_unix_s, tenant))}
+
+
+def _caveats_in(details: Mapping[str, Any]) -> list[str]:
+    notes = map(str, details.get("notes") or ())
+    return [one.removeprefix(NOT_IDENTICAL) for one in notes if one.startswith(NOT_IDENTICAL)]

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from gridagent.common.plural import plural
-from gridagent.wire import Blocker, Cadence, Member, Schedule
+from gridagent.wire import Blocker, Cadence, Member, Schedule, Snapshot
 from gridctl.model.cluster.topology import Ranked
 from gridctl.model.recovery.sizes import Resize
 from gridctl.model.recovery.transfers import Transfer
@@ -226,10 +226,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return self.request is not None and self.request.before_step >= 0
 
     @property
-    def back_to_step(self) -> int | None:
-        """Return the step of the snapshot to which the cutover takes all ranks, if it does."""
+    def back_to(self) -> Snapshot | None:
+        """Return one of the snapshots to which the cutover takes all ranks, if it does."""
         snapshots = (call.args.get("back_to") for step in self.steps for call in step.calls)
-        return next((int(snapshot["step"]) for snapshot in snapshots if snapshot), None)
+        return next((msgspec.convert(snapshot, Snapshot) for snapshot in snapshots if snapshot), None)
+
+    @property
+    def back_to_step(self) -> int | None:
+        """Return the step of that snapshot."""
+        return snapshot.step if (snapshot := self.back_to) else None
 
     @property
     def uses_snapshot(self) -> bool:

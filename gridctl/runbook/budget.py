@@ -6,7 +6,7 @@ from gridagent.wire import Cadence, Costs
 from gridagent.wire.protection import RecoveryMode, mode_of
 from gridctl.model.display import units
 from gridctl.model.fleet import ACTIVE_STATES, Job
-from gridctl.model.recovery.budget import KillLoss, Overhead
+from gridctl.model.recovery.budget import RESTART_FROM_SLOTS, KillLoss, Overhead
 from gridctl.model.recovery.protection import Interval, Wanted
 
 #: Steps stay repeatable while that takes at most the first share of the budget. Once they are not, it takes
@@ -19,6 +19,12 @@ _SAVING_SHARE_MIN = 0.4
 #: The same where each kill goes back to a snapshot. With less, a kill may cost more than under torchrun with
 #: the script's own saves at the whole budget.
 _SAVING_SHARE_MIN_GOING_BACK = 0.6
+#: The share of snapshots in a job with slots on one node, where they outlive no more than a slot does.
+_SNAPSHOT_SHARE_BESIDE_SLOTS = 0.1
+#: Slots may take this share of the budget.
+_SLOT_SHARE = 0.3
+#: A rank reports its steps this often.
+_REPORT_S = 0.25
 #: Ranks differ only while a report is on its way, or a new rank has not begun a step. The first here counts.
 _PRECEDENCE = (
     RecoveryMode.QUORUM,
@@ -76,16 +82,35 @@ def should_go_back(job: Job, budget: float, *, replica_is_disproved: bool) -> bo
     return undo_s / step_s(job) > budget * (_RESUME_UNDO_SHARE if went_back else _KEEP_UNDO_SHARE)
 
 
+def slot_share(job: Job, budget: float) -> float:
+    """Return the share of the training time that slots may take."""
+    return 0.0 if any(rank.protection.slot_steps is None for rank in job.ranks) else _SLOT_SHARE * budget
+
+
+def slot_steps(job: Job) -> int:
+    """Return the steps between the job's slots; 0 unless all its ranks take them."""
+    found = [rank.protection.slot_steps or 0 for rank in job.ranks if rank.state in ACTIVE_STATES]
+    return max(found) if found and all(found) else 0
+
+
+def _slots_take(job: Job) -> float:
+    if not (steps := slot_steps(job)):
+        return 0.0
+    return max((costs.slot_s for costs in _costs(job)), default=0.0) / (steps * step_s(job))
+
+
 def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
     """Return the share of the training time that snapshots may take, and checkpoints again."""
     undo_s = 0.0 if goes_back else _least([costs.undo_s for costs in _costs(job)])
-    left = _MEASURED_SHARE * budget - (undo_s + _guards_s(job)) / step_s(job)
+    left = _MEASURED_SHARE * budget - (undo_s + _guards_s(job)) / step_s(job) - _slots_take(job)
     least = _SAVING_SHARE_MIN_GOING_BACK if goes_back else _SAVING_SHARE_MIN
     return max(left, least * budget) / 2
 
 
 def snapshot_share(job: Job, budget: float, *, goes_back: bool) -> float:
     """Return the share that snapshots may take: their own, and what checkpoints are known to leave."""
+    if goes_back and slot_steps(job) and len({rank.node for rank in job.ranks}) == 1:
+        return _SNAPSHOT_SHARE_BESIDE_SLOTS * budget
     own = saving_share(job, budget, goes_back=goes_back)
     used = _checkpoint_share(job)
     return own + max(0.0, own - used) if used else own
@@ -112,6 +137,7 @@ def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhe
     is_leaving = bool(budget) and should_go_back(job, budget, replica_is_disproved=False)
     return Overhead(
         steps=in_step_s / each_s,
+        slots=_slots_take(job),
         snapshots=snapshots,
         checkpoints=_checkpoint_share(job),
         budget=budget,
@@ -131,8 +157,10 @@ def _why_votes_stay(job: Job, snapshots_wanted: Wanted | None) -> str:
 
 
 def kill_loss(job: Job) -> KillLoss | None:
-    """Return what the death of a rank without a standby would lose; None if the job cannot go on live."""
+    """Return what the death of a rank without a standby would lose; None if it needs a checkpoint."""
     mode = job_mode(job)
+    if mode is RecoveryMode.RESTART and (slots := slot_steps(job)):
+        return KillLoss(source=RESTART_FROM_SLOTS, steps=slots, time_s=slots * step_s(job))
     if mode in (RecoveryMode.RESTART, RecoveryMode.QUORUM):
         return None
     if mode.has_votes and not is_sharded(job):
@@ -142,7 +170,11 @@ def kill_loss(job: Job) -> KillLoss | None:
     steps = job.replication.cadence.memory_steps
     if job.replication.cadence.overlaps:  # the newest may still be on its way
         steps += math.ceil(snapshot_costs_s(job)[1] / each_s)
-    return KillLoss(source="snapshot", steps=steps, time_s=steps * each_s)
+    if slots := slot_steps(job):
+        slots += math.ceil(_REPORT_S / each_s)  # a recovery repeats at least one step that was reported
+        return KillLoss(source="snapshot", steps=slots, time_s=slots * each_s, node_steps=steps)
+    why = next(filter(None, (rank.protection.why_no_slots for rank in job.ranks)), "")
+    return KillLoss(source="snapshot", steps=steps, time_s=steps * each_s, why_no_slots=why)
 
 
 def _costs(job: Job) -> list[Costs]:

@@ -195,7 +195,12 @@ def _cadence(job: Job, wanted: Wanted, measures: Measures | None, replica_is_dis
     else:
         measured_s, _ = budget.snapshot_costs_s(job)
         every_s = max(measured_s, snapshot_pause_s(job, measures.state_bytes)) / OVERHEAD
-    cadence = Cadence(math.ceil(every_s / step_s(job)), overlaps=bool(wanted.budget), goes_back=goes_back)
+    cadence = Cadence(
+        math.ceil(every_s / step_s(job)),
+        overlaps=bool(wanted.budget),
+        goes_back=goes_back,
+        slot_share=budget.slot_share(job, wanted.budget) if goes_back else 0.0,
+    )
     if is_new:
         left_bytes = max(0.0, measures.allowed_bytes - _checkpoints_bytes(job, measures))
         _check_fits(snapshot_copies(job, cadence) * measures.state_bytes, left_bytes)
@@ -217,7 +222,7 @@ def _budgeted_snapshots_s(job: Job, measures: Measures, share: float, goes_back:
 def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
     # What the policy does not speak of, such as further tiers, stays as it is.
     found = [setting for setting in in_force(job, CHECKPOINTS) if isinstance(setting, Schedule)]
-    schedule = found[0] if found else Schedule()
+    schedule = replace(found[0] if found else Schedule(), slot_share=budget.slot_share(job, wanted.budget))
     if isinstance(every := wanted.value, Interval):
         return replace(schedule, every_steps=every.steps, every_s=every.time_s)
     assert measures is not None
@@ -379,7 +384,7 @@ def _is_good_enough(now: Setting, best: Setting, wanted: Wanted) -> bool:
     is_in_steps = isinstance(wanted.value, Interval) and isinstance(best, Cadence) and not wanted.value.steps
     if wanted.value != ADVISED and not is_in_steps:
         return _comparable(now) == _comparable(best)
-    if isinstance(now, Cadence) and isinstance(best, Cadence) and _manner(now) != _manner(best):
+    if _manner(now) != _manner(best):
         return False
     ours, theirs = interval_of(now), interval_of(best)
     ratio = ours.time_s / theirs.time_s if theirs.time_s else ours.steps / theirs.steps
@@ -387,8 +392,10 @@ def _is_good_enough(now: Setting, best: Setting, wanted: Wanted) -> bool:
     return 1 / drift <= ratio <= drift
 
 
-def _manner(cadence: Cadence) -> tuple[bool, bool]:
-    return cadence.overlaps, cadence.goes_back
+def _manner(setting: Setting) -> tuple[float, ...]:
+    if isinstance(setting, Cadence):
+        return setting.slot_share, setting.overlaps, setting.goes_back
+    return (setting.slot_share,)
 
 
 def _comparable(setting: Setting) -> Setting:

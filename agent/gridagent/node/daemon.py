@@ -279,7 +279,7 @@ class Daemon:
             running_op=self.dispatcher.running,
             resets=[name for name, command in commands.items() if command],
             power_caps=list(self._caps.caps.values()),
-            series=sorted(self.snapshots.snapshot_store.series),
+            series=sorted(self.snapshots.series),
             signs_snapshots=True,
             object_store=config.checkpoint_object,
             shared_store=config.checkpoint_shared,
@@ -452,7 +452,7 @@ class Daemon:
         match ask.kind:
             case "meet":
                 return await self.meetings.meet(session.id, session.world_size, ask.args)
-            case "shelf" | "room" | "draft" | "wanted" | "snapshot":
+            case "shelf" | "room" | "draft" | "wanted" | "snapshot" | "slots" | "left_slots":
                 return await self.snapshots.handle_request(session, ask)
             case "snapshot_key":
                 return self.snapshot_keys.take(session)

@@ -38,6 +38,7 @@ from gridagent.runner.hook import read_settings
 from gridagent.runner.reports import RankReport, keep_reporting
 from gridagent.train.checkpoint.resuming import CheckpointRestorer
 from gridagent.train.checkpoint.saving import CheckpointSaver
+from gridagent.train.checkpoint.slot_rounds import SlotRounds
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.collectives.mismatch import MismatchWatch
 from gridagent.train.collectives.startup import ProcessPhase
@@ -64,10 +65,12 @@ from gridagent.train.rank.exit import close_at_exit, note_end, requeue
 from gridagent.train.rank.inventory import RankState, digests
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rehearsal.tracer import tracer_for
-from gridagent.train.replication.snapshots import Snapshots, diverged_entry
+from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.reporting.doubts import SaveWarnings
 from gridagent.train.reporting.report import ModeWatch, StructureWatch, build_hello, describe
 from gridagent.train.reporting.step_reports import StepReporter, as_number
+from gridagent.train.slots.overlap import Overlap
+from gridagent.train.slots.taking import Slots
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import fully_sharded
 from gridagent.train.step.mode import RankFacts
@@ -76,6 +79,7 @@ from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
 from gridagent.train.step.warm_up import WarmUp
 from gridagent.train.supervisors import REPORTER
+from gridagent.train.transport.partial import diverged_entry
 from gridagent.wire import levels
 from gridagent.wire.losses import LossWatch
 from gridagent.wire.protection import RecoveryMode
@@ -87,6 +91,8 @@ _DRAIN_S = 5.0
 _SETTLE_S = 2.0
 #: See `Variables.effort`.
 _EFFORT_WITH_BUDGET = 0.2
+#: While the snapshots rest, the log gets its news after at most so many steps.
+_NOTICE_STEPS = 8
 
 
 class Session:
@@ -186,8 +192,11 @@ class Session:
         self.state.own_objects.append(self)
         self.state.after_earlier = self.loops.reassign
         self._meter = CostMeter(runtime.send_hello)
-        self.snapshots = Snapshots(runtime, self._meter)
+        self._overlap = Overlap(self.state)
+        self._slots = Slots(runtime, self._meter, self._overlap)
+        self.snapshots = Snapshots(runtime, self._meter, self._slots, self._overlap)
         self.saver = CheckpointSaver(runtime)
+        self._slot_rounds = SlotRounds(runtime, self.saver, self._slots, self._meter)
         self.rebalancer = Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots, self._meter.in_step)
         self.standbys = Standbys(runtime, self.feeds, self.attempts)
@@ -283,6 +292,7 @@ class Session:
             if resuming := self.resuming:
                 self.runtime.link.handlers |= {
                     "load": resuming.load,
+                    "load_slots": resuming.load_slots,
                     "probe": resuming.probe,
                     "resume": resuming.resume,
                 }
@@ -327,11 +337,12 @@ class Session:
     @property
     def is_owner(self) -> bool:
         """Whether this process holds its rank. A spare that is warming up does not."""
-        if self.proofs.is_replaying and not sys._getframe(1).f_globals.get("__name__", "").startswith(
-            "gridagent."
-        ):
+        if self.runtime.is_owner:
+            return True
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        if self.proofs.is_replaying and not caller.startswith("gridagent."):
             self.proofs.replaying.asked_if_owner = True
-        return self.runtime.is_owner
+        return False
 
     @property
     def takeovers(self) -> int:
@@ -580,8 +591,9 @@ class Session:
         return value
 
     def _number(self, value: Any) -> float | None:
-        with self._reporting:
-            return as_number(value)
+        if value is not None:
+            with self._reporting:
+                return as_number(value)
         return None
 
     def _check_variables(self) -> None:
@@ -589,7 +601,7 @@ class Session:
             return
         variables = self.state.variables
         with self.runtime.tracking:
-            if not self.runtime.is_live:  # each checkpoint takes a close look, and there are no proofs
+            if not self.runtime.is_live:  # each save takes a close look, and there are no proofs
                 variables.step_ended(looks=False)
                 return
             variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
@@ -621,21 +633,32 @@ class Session:
             self.saver.step_ended(loss, step_s)
 
     def _measure_and_take_snapshot(self) -> None:
-        began_s = GUARD_TIME.now_s()
+        with self._reporting:
+            has_votes = self.attempts.mode.has_votes
+            self._meter.step_ended(can_be_undone=has_votes, obstacle=self._why_votes_are_needed)
+        is_healthy = self._losses.bad_loss is None
+        is_resting = self.snapshots.is_resting
+        with self.snapshots.guard:
+            if not is_resting:
+                self.snapshots.step_ended(self._rank_facts(), is_healthy=is_healthy)
+            if is_healthy:
+                self._slots.step_ended()
+            if not self.runtime.is_live:
+                self._slot_rounds.step_ended(is_healthy=is_healthy)
+        if not is_resting or not self.runtime.step % _NOTICE_STEPS:
+            with self._reporting:
+                self._modes.step_ended(self.snapshots.choice, speaks_for_job=0 in self.ranks)
+                if 0 in self.ranks:
+                    self._modes.name_slots(self._slots.working_steps)
+
+    def _rank_facts(self) -> RankFacts:
         attempts = self.attempts
-        facts = RankFacts(
+        return RankFacts(
             why_no_attempts=attempts.why_not_enabled,
             why_votes=self._why_votes_are_needed(),
             why_waits_for_buddy=attempts.why_it_waits_for_buddy(),
             is_sharded=attempts.buddy_exchange.sharded,
         )
-        with self._reporting:
-            self._meter.step_ended(can_be_undone=attempts.mode.has_votes, obstacle=facts.why_votes)
-        GUARD_TIME.count_since(began_s)
-        with self.snapshots.guard:
-            self.snapshots.step_ended(facts, is_healthy=self._losses.bad_loss is None)
-        with self._reporting:
-            self._modes.step_ended(self.snapshots.choice, speaks_for_job=0 in self.ranks)
 
     def _why_votes_are_needed(self) -> str:
         if self.standbys.leader is not None:
@@ -698,7 +721,14 @@ class Session:
         for part in (self._preemptions, self._skips, self.standbys, self.proofs, self.snapshots):
             with closing:
                 part.close()
-        for close in (self._reporter.close, self.saver.save_final, self.saver.close):
+        close_slots = self._slots.leave if self.saver.has_failed() else self._slots.close
+        for close in (
+            close_slots,
+            self._overlap.close,
+            self._reporter.close,
+            self.saver.save_final,
+            self.saver.close,
+        ):
             with closing:
                 close()
         self.runtime.saved_files.close()

@@ -49,6 +49,8 @@ class Schedule(Message):
     data: Positive = 2  #: k: fragments needed to rebuild a chunk
     parity: Positive = 1  #: m: fragments that may be lost
     keep: Positive = 3  #: in each tier
+    #: Below the level `live`: the share of the training time that slots may take between the checkpoints.
+    slot_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
 
 class Holder(Message):
@@ -244,7 +246,7 @@ class Vitals(Message):
 
 
 class Resume(Message):
-    """Lets a rank that has loaded this checkpoint resume training from it."""
+    """Lets a rank that has loaded this checkpoint, or the slots of that name, resume training from it."""
 
     checkpoint: str
     epoch: Count

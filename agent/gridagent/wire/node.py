@@ -209,6 +209,7 @@ class OpRequest(Message):
     node.purge {} -> `PurgeReport`, supervisor.end {pid}, rehearsal.* (see `wire/rehearsal.py`),
     job.requeue {session, why}, spare.enlist {session, launch}, runner.* (see `wire/runner.py`),
     job.convert (a fetched `Snapshot`, plus `session`: the rank writes it as a checkpoint's shard),
+    job.load_slots (a `Shard` that names slots, plus `session`: the waiting rank loads them) -> `Vitals`,
     job.preempt and job.start (see `wire/preemption.py`), spare.offer|lend and job.seal (see `wire/loans.py`).
     """
 

@@ -14,6 +14,8 @@ from gridagent.wire.sizes import Sizes
 
 #: Where a snapshot can be stored, nearest first.
 TIERS = ("memory", "disk", "remote")
+#: The tier of a `Snapshot` that is a slot: a rank's recent state, in memory that only its own node has.
+SLOT = "slot"
 #: A rank knows its usual loss after the first of these, and a spike has lasted after the second.
 BASELINE_STEPS, SPIKE_STEPS = 20, 20
 
@@ -35,7 +37,7 @@ class RecoveryMode(enum.Enum):
 
 _MODE_NAMES = frozenset(mode.value for mode in RecoveryMode)
 _MODE_PHRASES = {
-    RecoveryMode.RESTART: "the job must restart from a checkpoint",
+    RecoveryMode.RESTART: "all ranks must restart",
     RecoveryMode.SNAPSHOT: "all ranks go back to a snapshot",
     RecoveryMode.REPLICA_ELSE_SNAPSHOT: "the step is repeated; in an update, all ranks go back to a snapshot",
     RecoveryMode.REPLICA: "the step is repeated",
@@ -59,6 +61,8 @@ class Cadence(Message):
     overlaps: bool = False
     #: Once they have a snapshot, the ranks stop voting and keeping their steps repeatable.
     goes_back: bool = False
+    #: The share of the training time that slots may take. The ranks agree on the steps between them.
+    slot_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
     @property
     def is_budgeted(self) -> bool:
@@ -152,6 +156,7 @@ class Costs(Message):
     copy_s: float = 0.0  #: from a snapshot's boundary until the buddy has it
     obstacle: str = ""  #: why it cannot follow `Cadence.goes_back`
     guards_s: float = 0.0  #: of a step in any mode, besides `step_s`
+    slot_s: float = 0.0  #: of a slot
 
 
 class AbortedStep(Message):
@@ -218,6 +223,8 @@ class Protection(Message):
     diverged: str = ""  #: which of its weights is NaN, and since when
     mode: str = ""  #: a `RecoveryMode`; "": no step has ended yet. See `mode_of`.
     mode_reason: str = ""
+    slot_steps: int | None = None  #: between two of its slots; 0: it takes none now; None: it cannot
+    why_no_slots: str = ""  #: although they are wanted
 
     @property
     def is_live(self) -> bool:

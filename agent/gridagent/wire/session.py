@@ -109,6 +109,8 @@ class Ask(Message, tag="ask"):
     draft     `Snapshot`                   a descriptor of its new file there, if it cannot see the folder
     wanted    `Snapshot`                   likewise, of the file that was fetched for it, once
     snapshot  `Snapshot`, written there    {}
+    slots     `Snapshot`, with the size    a descriptor of new memory for its slots
+    left_slots `Snapshot`                  a descriptor of any rank's, to read, if it waits for a checkpoint
     snapshot_key  {}                       the key of the snapshot that it was told to load, once
     node      {}                           what every user may know of the node's status
     vault     {}                           the path of the checkpoint server's socket

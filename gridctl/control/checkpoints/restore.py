@@ -9,13 +9,27 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.wire import NEEDS_ALL_SHARDS, OPERATION_S_MAX, Member, Resume, Schedule, Terms, Vitals, plain
+from gridagent.wire import (
+    NEEDS_ALL_SHARDS,
+    OPERATION_S_MAX,
+    Member,
+    Resume,
+    Schedule,
+    Shard,
+    Snapshot,
+    Terms,
+    Vitals,
+    plain,
+)
 from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 from gridctl.assess.checkpoints import (
+    Rewinds,
     magnitude,
     may_retry,
     named,
+    newest_slots,
     reason_unusable,
+    rewinds_of,
     sanity_problem,
     schedule_of,
 )
@@ -24,11 +38,13 @@ from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs import admission
+from gridctl.control.runs.plan_inputs import snapshot_copies
 from gridctl.errors import Refused
+from gridctl.journal.state import POLICY
 from gridctl.model.fleet import Job, Node, active_ranks, jobs, join_names, ranks_of, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.model.policy import Policy
-from gridctl.model.records import Audit
+from gridctl.model.records import Audit, Note
 from gridctl.model.recovery.checkpoints import Checkpoint, CheckpointRequest, Trial
 from gridctl.model.security.attestation import REFUSAL
 from gridctl.model.security.exposure import of_key, of_restore, opening
@@ -111,8 +127,7 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     found = _for_tenant(fleet, job, found, nodes)
     if not (request.force and request.other):
         found = _for_user(job, found, nodes)
-    objections = {c.id: reason_unusable(c, request.name, force=request.force) for c in found}
-    candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
+    objections, candidates = _sort_out(found, request)
     _check_nothing_is_hidden(fleet, found, candidates, catalog.blind)
     if request.gate is None:
         return _preview(found, candidates, objections, catalog.blind)
@@ -126,6 +141,9 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     fleet.state.restoring.add(job.name)
     try:
         run.audit("begun", request.name, **opening(of_restore(run.name, job.name, members_of(job, nodes))))
+        may_use_slots = _may_use_slots(request, found, candidates)
+        if may_use_slots and (trial := await run.attempt_slots(candidates[0], found)):
+            return [trial]
         for checkpoint in found:
             if checkpoint not in candidates:
                 why = objections[checkpoint.id] or "too many failed attempts"
@@ -140,6 +158,20 @@ async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
         fleet.state.restoring.discard(job.name)
         await fleet.lease.drop(run.name)
     return trials
+
+
+def _sort_out(found: list[Checkpoint], request: CheckpointRequest) -> tuple[dict[str, str], list[Checkpoint]]:
+    """Return what speaks against each checkpoint, and those that are to be tried."""
+    objections = {c.id: reason_unusable(c, request.name, force=request.force) for c in found}
+    return objections, [c for c in found if not objections[c.id]][:_TRIES_MAX]
+
+
+def _may_use_slots(request: CheckpointRequest, found: list[Checkpoint], candidates: list[Checkpoint]) -> bool:
+    """Slots are for gridctl's own restore of a job's newest state, and not if a checkpoint is suspect."""
+    if not candidates or "@" in request.name or not (request.gate and request.gate.who == POLICY):
+        return False
+    newer = found[: found.index(candidates[0])]
+    return not any(c.state == "rejected" and not c.abandoned for c in newer)
 
 
 def _preview(
@@ -255,7 +287,8 @@ class _Restore:
         self._names = sorted(self._on_node)
 
     def audit(self, state: str, checkpoint: str, **more: Any) -> None:
-        gate, text = self._gate, f"{checkpoint} into {self._job.name}: {self._gate.reason}"
+        what = f"the slots of step {more['slots']}, after {checkpoint}," if "slots" in more else checkpoint
+        gate, text = self._gate, f"{what} into {self._job.name}: {self._gate.reason}"
         audit = Audit(what="checkpoint-restore", state=state, id=checkpoint, run=self.name, text=text)
         details = {"session": self._members[0].session, **more}
         self._fleet.state.write(
@@ -271,8 +304,45 @@ class _Restore:
             _journal_trial(self._fleet, checkpoint, trial, vitals, self._names)
         if trial.outcome != "verified" and not (force and vitals):
             return trial
-        await self._commit(checkpoint)
+        shard = checkpoint.shards[0]
+        await self._commit(checkpoint, shard, shard.order.rewinds)
         return replace(trial, outcome="restored")
+
+    async def attempt_slots(self, checkpoint: Checkpoint, series: Sequence[Checkpoint]) -> Trial | None:
+        """Restore the slots that the last processes have left, if they are newer than the checkpoint."""
+        rewinds = rewinds_of(series, self._fleet.state.marks)
+        homes = {member.rank: member.node for member in self._members}
+        found = newest_slots(await self._list_slots(checkpoint.series), homes, checkpoint, rewinds)
+        if found is None or found[0] >= self._epoch:
+            return None
+        shard = replace(checkpoint.shards[0], epoch=found[0], step=found[1], parent=checkpoint.id)
+        loads = [to_session(m, "job.load_slots", shard.job, plain(shard), _TAKE_UP_S) for m in self._members]
+        try:
+            vitals = msgspec.convert(await self._operate_all(loads), list[Vitals])
+            losses = await self._probe()
+            if not all(math.isfinite(float(loss or 0)) for loss in losses):
+                raise Refused("step-failed", "the loss of the probe step is not finite")
+        except Refused as error:
+            if error.code != "step-failed":
+                raise
+            text = f"{shard.job} goes back to its checkpoint, and not to its slots of step {shard.step}"
+            self._fleet.state.write(Note(job=shard.job, text=f"{text}: {error.text}"))
+            return None
+        notes = sorted({text for one in vitals for text in one.notes})
+        await self._commit(checkpoint, shard, rewinds, slots=shard.step, notes=notes)
+        return Trial(checkpoint.id, "restored", f"from the slots of step {shard.step}", losses[0], notes)
+
+    async def _list_slots(self, series: str) -> dict[str, list[Snapshot]]:
+        nodes = {name: self._nodes[name] for name in self._names}
+        found: dict[str, list[Snapshot]] = {}
+        for copy in await snapshot_copies(self._fleet.ops, self._job, series, nodes, slots=True):
+            found.setdefault(copy.node, []).append(copy.snapshot)
+        return found
+
+    async def _probe(self) -> list[str]:
+        """Have the ranks try one step, and return their losses."""
+        probes = [to_session(member, "job.probe", self._job.name, {}, _PROBE_S) for member in self._members]
+        return await self._operate_all(probes)
 
     async def _try(self, checkpoint: Checkpoint, *, force: bool) -> tuple[Trial, list[Vitals]]:
         try:
@@ -283,10 +353,7 @@ class _Restore:
             return _failed_trial(checkpoint, error), []
         vitals = [v for node in loaded for v in node]
         if force or not _implausibility(self._fleet, checkpoint, vitals):
-            probes = [
-                to_session(member, "job.probe", self._job.name, {}, _PROBE_S) for member in self._members
-            ]
-            vitals += [Vitals(probe_loss=loss) for loss in await self._operate_all(probes)]
+            vitals += [Vitals(probe_loss=loss) for loss in await self._probe()]
         return _judge(self._fleet, checkpoint, vitals), vitals
 
     async def _load(self, checkpoint: Checkpoint) -> list[Any]:
@@ -316,7 +383,8 @@ class _Restore:
             await asyncio.sleep(0)  # the leases must be renewed meanwhile
         return calls
 
-    async def _commit(self, checkpoint: Checkpoint) -> None:
+    async def _commit(self, checkpoint: Checkpoint, loaded: Shard, rewinds: Rewinds, **details: Any) -> None:
+        """Have the ranks go on from what they have `loaded`: the checkpoint, or the slots after it."""
         job, order = self._job.name, checkpoint.shards[0].order
         tenant = self._job.tenant
         wanted = replace(
@@ -325,11 +393,7 @@ class _Restore:
             series=order.series
             if (job, tenant) == (checkpoint.job, checkpoint.tenant)
             else self._fleet.state.new_id(size_bytes=8),
-            rewinds=[
-                *order.rewinds,
-                (0, checkpoint.epoch, checkpoint.step),
-                (checkpoint.epoch + 1, self._epoch - 1, -1),
-            ],
+            rewinds=[*rewinds, (0, loaded.epoch, loaded.step), (loaded.epoch + 1, self._epoch - 1, -1)],
             schedule=self._schedule,
             format=CHECKPOINT_FORMAT,
             escrow=Escrow(self._fleet.home.trust, tenant).public(),
@@ -338,14 +402,14 @@ class _Restore:
         # On a full disk the next checkpoints fail and report it.
         with skip_if_refused("preparing the nodes for the next checkpoints"):
             await self._operate_all(checkpointing.expect_calls(job, orders, self._nodes, Schedule()))
-        self.audit("committed", checkpoint.id, rewinds={wanted.series: wanted.rewinds})
+        self.audit("committed", checkpoint.id, rewinds={wanted.series: wanted.rewinds}, **details)
         skips = self._fleet.state.divergences.skips(checkpoint.job)
         resumes = [
             to_session(
                 m,
                 "job.resume",
                 job,
-                plain(Resume(checkpoint.id, self._epoch, orders[m.node], skips)),
+                plain(Resume(loaded.checkpoint, self._epoch, orders[m.node], skips)),
                 _TAKE_UP_S,
             )
             for m in self._members

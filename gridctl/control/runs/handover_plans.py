@@ -6,6 +6,7 @@ from collections.abc import Mapping
 import msgspec
 
 from gridagent.wire import LaunchSpec, PodRef
+from gridagent.wire.protection import SLOT
 from gridagent.wire.rehearsal import is_rehearsal
 from gridctl.assess.rehearsal import plan_notes
 from gridctl.assess.spares import Candidate
@@ -15,6 +16,7 @@ from gridctl.control.runs.plan_inputs import Builder, Inputs, concerned, describ
 from gridctl.control.runs.snapshot_keys import check_releasable
 from gridctl.detect.job.replicas import incident_for
 from gridctl.errors import ConfigError, Refused
+from gridctl.journal.state import JournalState
 from gridctl.model.cluster.kubernetes import KubeJob, KubePod
 from gridctl.model.fleet import Job
 from gridctl.model.plans import Move, Plan, Request
@@ -111,9 +113,19 @@ async def plan_handover(inputs: Inputs, request: Request) -> Plan:
     job = resolve_request(request, nodes)[1]
     if why := tenant_domain.why_no_rollback(fleet.tenancy.tenants, job):
         raise Refused("other-tenant", why)
-    replication = job.replication
-    copies = await snapshot_copies(fleet.ops, job, replication.series, nodes) if replication else []
+    copies = []
+    if job.replication:
+        slots = job.state == "standing" and not _have_slots_failed(fleet.state, job)
+        copies = await snapshot_copies(fleet.ops, job, job.replication.series, nodes, slots=slots)
     return await _plan_handover(inputs, request, StoredSnapshots(copies, because))
+
+
+def _have_slots_failed(state: JournalState, job: Job) -> bool:
+    """Return whether a run has tried the slots of this stall. Only loading them shows some of their flaws."""
+    stall = (run for run in state.runs_of(job.name) if run.plan.epoch_from == job.epoch and run.ended)
+    snapshots = (state.plan(run.plan.id).back_to for run in stall if run.state != "done")
+    series = job.replication.series if job.replication else ""
+    return any(one and (one.tier, one.series) == (SLOT, series) for one in snapshots)
 
 
 async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnapshots | None) -> Plan:

@@ -42,12 +42,14 @@ class Inputs:
 Builder = Callable[[Inputs, Request], Awaitable[Plan]]
 
 
-async def snapshot_copies(ops: Operations, job: Job, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
-    """Return the snapshots of a series on the nodes that answer."""
+async def snapshot_copies(
+    ops: Operations, job: Job, series: str, nodes: Mapping[str, Node], *, slots: bool = False
+) -> list[Copy]:
+    """Return the snapshots of a series on the nodes that answer; with `slots`, those too."""
 
     async def copies_on(node: Node, remote_ranks: list[int]) -> list[Copy]:
         try:
-            args = {"series": series, "remote_ranks": remote_ranks}
+            args = {"series": series, "remote_ranks": remote_ranks, "slots": slots}
             status = await ops.query(node.url, "snapshot.list", args, DESCRIBE_S)
             return [Copy(node.name, snapshot) for snapshot in msgspec.convert(status.value, list[Snapshot])]
         except (AgentError, msgspec.ValidationError):

@@ -31,18 +31,24 @@ class Overhead(msgspec.Struct, frozen=True, kw_only=True):
     steps: float  #: the work in each step
     snapshots: float
     checkpoints: float
+    slots: float = 0.0
     budget: float = 0.0  #: 0: it has none
     obstacle: str = ""  #: what keeps the job from doing without the work in each step
     is_settling: bool = False  #: it is about to do without that, once it has a snapshot
 
     @property
     def total(self) -> float:
-        return self.steps + self.snapshots + self.checkpoints
+        return self.steps + self.slots + self.snapshots + self.checkpoints
 
     @property
     def text(self) -> str:
         """The sum, its parts, and how it compares with the budget. A rank cannot measure all costs."""
-        parts = {"steps": self.steps, "snapshots": self.snapshots, "checkpoints": self.checkpoints}
+        parts = {
+            "steps": self.steps,
+            "slots": self.slots,
+            "snapshots": self.snapshots,
+            "checkpoints": self.checkpoints,
+        }
         listed = ", ".join(f"{name} {_percent(share)}" for name, share in parts.items() if share)
         text = f"at least {_percent(self.total)} of the training time"
         if listed:
@@ -57,13 +63,18 @@ class Overhead(msgspec.Struct, frozen=True, kw_only=True):
         return f"{text}, since {self.obstacle}" if self.obstacle else text
 
 
+RESTART_FROM_SLOTS = "restart"
+
+
 class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
     """The most that a rank's death makes the job compute again."""
 
-    source: str  #: replica or snapshot
+    source: str  #: replica, snapshot, or `RESTART_FROM_SLOTS`
     steps: int = 0
     time_s: float = 0.0
     update_goes_back: bool = False  #: the exception to a replica: a death during the update
+    node_steps: int = 0  #: if the job has slots: the steps that it loses with a whole node, and so its slots
+    why_no_slots: str = ""
 
     @property
     def text(self) -> str:
@@ -71,7 +82,13 @@ class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
             return "no step: the aborted one is repeated; during an update, the steps since a snapshot"
         if not self.steps:
             return "no step: the aborted one is repeated"
-        return f"up to {plural(self.steps, 'step')} ({units.duration(self.time_s)}), back to a snapshot"
+        most = f"up to {plural(self.steps, 'step')} ({units.duration(self.time_s)})"
+        if self.source == RESTART_FROM_SLOTS:
+            return f"a start-up and {most}, back to a slot; with its node, the steps since a checkpoint"
+        if self.node_steps:
+            return f"{most}, back to a slot; with its node, up to {plural(self.node_steps, 'step')}"
+        why = f"; it has no slots: {self.why_no_slots}" if self.why_no_slots else ""
+        return f"{most}, back to a snapshot{why}"
 
 
 def _percent(share: float) -> str:

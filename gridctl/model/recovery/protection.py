@@ -10,7 +10,7 @@ from gridagent.common.toml_hints import OR_LIST
 from gridagent.wire import Cadence, Schedule
 from gridctl.model.cluster.name_patterns import matches, split
 from gridctl.model.fleet import Spare
-from gridctl.model.recovery.budget import DEFAULT_BUDGET, KillLoss, Overhead, parse_budget
+from gridctl.model.recovery.budget import DEFAULT_BUDGET, RESTART_FROM_SLOTS, KillLoss, Overhead, parse_budget
 from gridctl.model.recovery.proofs import Proved
 from gridctl.model.recovery.sizes import SmallerSpan, smaller_text
 
@@ -118,7 +118,7 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
     proved: Proved | None = None  #: None: it has no shadow steps
     preemption: str = ""  #: why its grace time is too short
     overhead: Overhead | None = None  #: None: its ranks have not measured it
-    kill_loss: KillLoss | None = None  #: None: a kill restarts or ends it
+    kill_loss: KillLoss | None = None  #: None: a kill takes it back to a checkpoint, or ends it
     smaller: list[SmallerSpan] = []  #: in the last week
 
     def facts(self) -> list[tuple[str, str]]:
@@ -128,7 +128,7 @@ class JobProtection(msgspec.Struct, frozen=True, kw_only=True):
             found.append(("protection costs", self.overhead.text))
         if self.kill_loss:
             text = self.kill_loss.text
-            if self.proved and self.kill_loss.source not in self.proved.rungs:
+            if self.proved and self.kill_loss.source not in (*self.proved.rungs, RESTART_FROM_SLOTS):
                 text += (
                     ". That recovery is not proved; if it fails, the job restarts from its last checkpoint"
                 )

@@ -1,8 +1,10 @@
 """What a restart resumes from, and how much work it loses. Pure."""
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.common.plural import plural
+from gridagent.wire.levels import CHECKPOINT
 from gridctl.assess.checkpoints import reason_unusable
 from gridctl.errors import Refused
 from gridctl.model.display.live import Saved
@@ -48,7 +50,8 @@ def resume_of(
     # Trainers write checkpoints that many scripts never load. So theirs count only if ours are not kept up.
     is_kept_up = newest is not None and bool(newest.shards[0].order.schedule.every_steps)
     if newest and (is_kept_up or not (told and told.step > newest.step)):
-        return _from_ours(newest, step, now_unix_s)
+        resume = _from_ours(newest, step, now_unix_s)
+        return replace(resume, text=resume.text + _unless_slots(job))
     own_unix_s = max(launch.checkpoint_unix_s, told.t_unix_s if told else 0.0)
     ran_s = now_unix_s - launch.launched_unix_s
     if own_unix_s:
@@ -78,6 +81,11 @@ def resume_converted(conversion: Conversion, job: Job) -> Resume:
     lost = max(0, job.steps_done - conversion.step)
     text = f"{plural(lost, 'step')} since the snapshots of step {conversion.step}"
     return Resume(text=text, ours=True, step=conversion.step, steps_lost=lost, conversion=conversion)
+
+
+def _unless_slots(job: Job | None) -> str:
+    has_slots = job and job.level == CHECKPOINT and all(rank.protection.slot_steps for rank in job.ranks)
+    return "; fewer if all ranks stay on their nodes, which have their slots" if has_slots else ""
 
 
 def _steps_done(job: Job | None) -> int | None:

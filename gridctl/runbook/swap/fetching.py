@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from gridagent.wire import Member, plain
+from gridagent.wire.protection import SLOT
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Step
 from gridctl.runbook.engine.calls import to_node
@@ -26,6 +27,8 @@ def fetch_steps(
         for name, names in sorted(senders.items())
     ]
     text = f"send the snapshots of step {first.step} to the ranks, which verify them"
+    if first.tier == SLOT:
+        text = f"give the ranks their slots of step {first.step}"
     return [
         Step(name="expect", text="notify the nodes of incoming snapshots", calls=expect),
         Step(name="fetch", text=text, calls=fetch, deadline_s=deadline_s + 15.0),
@@ -35,7 +38,7 @@ def fetch_steps(
 
 def _unlock(job: Job, readers: Sequence[tuple[Member, Copy]], nodes: Mapping[str, Node]) -> list[Step]:
     """Return the step that releases the keys. A process needs none for what it wrote itself."""
-    if not ((settings := job.replication) and settings.escrow):
+    if not ((settings := job.replication) and settings.escrow) or readers[0][1].snapshot.tier == SLOT:
         return []
     calls = []
     for reader, copy in readers:

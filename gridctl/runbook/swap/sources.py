@@ -1,7 +1,7 @@
 """Choose where a dead rank's state comes from, and count the steps that this loses. Pure.
 
-In order of preference: a hot standby, a live replica (DDP, HSDP), a snapshot in a node's memory, on its disk,
-in the remote store. The first two lose no step; with a snapshot all ranks roll back to its step.
+In order of preference: a hot standby, a live replica (DDP, HSDP), a slot, a snapshot in a node's memory, on
+its disk, in the remote store. The first two lose no step; with the others all ranks roll back to their step.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,6 +10,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridagent.wire import TIERS, Snapshot
+from gridagent.wire.protection import SLOT
 from gridctl.errors import Refused
 from gridctl.model.fleet import ACTIVE_STATES, Job, Rank, Spare
 from gridctl.model.plans import Request, Source
@@ -101,6 +102,10 @@ def choose_snapshot(
     elif job.state != "standing" and not request.source and request.step < 0:
         offered = by_tier["disk"] or by_tier["remote"] or offered
     back = next((copy_set for copy_set in offered if request.step in (-1, _step(copy_set))), None)
+    if slots := _newer_slots(request, job, stored.copies, back):
+        live = Source(" or ".join(LIVE), False, None, stored.because)
+        slot = Source(SLOT, True, _lost(job, slots), f"has step {_step(slots)}")
+        return StateSources(back=slots, steps_lost=_lost(job, slots), sources=[live, slot])
     if back is None:
         raise Refused("state-lost", f"{stored.because}; {_no_snapshot_text(request, job, offered)}")
     used = {back[rank].snapshot.tier for rank in ranks_to_restore}
@@ -110,6 +115,31 @@ def choose_snapshot(
         text = f"has steps {_steps(sets)}" if sets else "has no step that covers all ranks"
         sources.append(Source(tier, tier in used, _lost(job, best) if best else None, text))
     return StateSources(back=back, steps_lost=_lost(job, back), sources=sources)
+
+
+def _newer_slots(
+    request: Request, job: Job, copies: Sequence[Copy], back: Mapping[int, Copy] | None
+) -> dict[int, Copy]:
+    """Return, by rank, the best slots that cover all ranks, if they lose fewer steps than `back`.
+
+    They are for a stalled job whose request names no state. A slot has no signature, so only the node on
+    which its rank has run is believed.
+    """
+    names_state = request.source or request.step >= 0 or request.before_step >= 0 or request.traits.rolls_back
+    if names_state or job.state != "standing":
+        return {}
+    homes = {rank.rank: rank.node for rank in job.ranks}
+    slots = [
+        copy
+        for copy in copies
+        if copy.snapshot.tier == SLOT and copy.node == homes.get(copy.snapshot.rank)
+        if _is_in_history(copy.snapshot, job)
+    ]
+    sets = _complete_sets(slots, job)
+    # Only a repeated step whose losses are known can show state that no copy holds. That is worth one step.
+    reported = min(rank.step - 1 if rank.state == "standing" else rank.step for rank in job.ranks)
+    best = next((one for one in sets if _step(one) <= reported), sets[0] if sets else {})
+    return best if best and (back is None or _step(best) > _step(back)) else {}
 
 
 def newest_snapshots(copies: Sequence[Copy], job: Job) -> dict[int, Copy]:
@@ -123,7 +153,7 @@ def _best_first(copies: Sequence[Copy], job: Job) -> list[Copy]:
     order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
     homes = {rank.rank: rank.node for rank in job.ranks}
     return sorted(
-        (c for c in copies if _is_in_history(c.snapshot, job)),
+        (c for c in copies if c.snapshot.tier in TIERS and _is_in_history(c.snapshot, job)),
         key=lambda c: (order.index(c.snapshot.tier), c.node != homes.get(c.snapshot.rank), c.node),
     )
 

@@ -9,7 +9,7 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import Training, Workstation
 
 PLANTED = Path(__file__).parents[2] / "support" / "jobs" / "planted.py"
-SNAPSHOT = "replication.splitting:checksums"  # between two collectives of the ranks' meeting
+SNAPSHOT = "transport.splitting:checksums"  # between two collectives of the ranks' meeting
 CHECKPOINT = "checkpoint.saving:CheckpointSaver._stager"
 DIGEST = "session:digests"
 OTHERS = (

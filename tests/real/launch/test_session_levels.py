@@ -49,10 +49,7 @@ def test_a_kill_goes_back_to_a_checkpoint_and_sigterm_loses_no_step(machine, tmp
     for one in protections(machine):
         assert (one["level"], one["mode"]) == ("checkpoint", "restart")
         assert (one["attempts"], one["replication"], one["structure"]) == (False, None, "")
-    assert (
-        launcher.log.count("the job must restart from a checkpoint (the job runs at the level checkpoint)")
-        == 1
-    )
+    assert launcher.log.count("all ranks must restart (the job runs at the level checkpoint)") == 1
     assert "level checkpoint" in machine.gridctl("snapshot", "train", "--every=5", *AGREED).stderr
 
     first = training.pid(0)

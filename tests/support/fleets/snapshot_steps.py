@@ -29,6 +29,16 @@ def wait_until_it_goes_back(machine: Workstation) -> None:
     wait_for("no rank votes", goes_back)
 
 
+def wait_for_slots(machine: Workstation) -> int:
+    """Return the steps between the job's slots, once all its ranks take them."""
+
+    def steps() -> int:
+        ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
+        return min((rank["protection"].get("slot_steps") or 0 for rank in ranks), default=0)
+
+    return wait_for("all ranks take slots", steps)
+
+
 def judged_recoveries(machine: Workstation) -> list[dict]:
     runs = (run for run in machine.data("run", "list") if run["identity"] and run["state"] == "done")
     return [run for run in runs if not run["is_comparing"]]

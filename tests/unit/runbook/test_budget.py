@@ -147,12 +147,12 @@ def test_costly_steps_still_leave_half_of_the_budget_to_the_snapshots_that_a_kil
 
 def test_a_guard_that_has_lost_its_core_does_not_count_that_time():
     guards = GuardTime()
-    guards.take_s()
+    guards.take_s(1)
     began_s = guards.now_s()
     waits_since_s = time.monotonic()
     subprocess.run([sys.executable, "-c", "sum(range(10**7))"], check=True)
     guards.count_since(began_s)
-    assert guards.take_s() < (time.monotonic() - waits_since_s) / 2
+    assert guards.take_s(1) < (time.monotonic() - waits_since_s) / 2
 
 
 def test_a_job_over_its_budget_says_why():

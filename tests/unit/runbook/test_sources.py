@@ -94,6 +94,42 @@ def test_all_ranks_roll_back_to_the_newest_common_step(there: set[tuple[int, int
         assert (copy.snapshot.rank, copy.snapshot.step, copy.snapshot.tier) == (number, whole[-1], nearest)
 
 
+def with_slots(steps: dict[int, list[int]], reported: int, **options: Any) -> tuple[str, int]:
+    """Return the tier and step to which the job goes back. Each rank also has a snapshot of step 40."""
+    nodes = stalled_fleet(sharded=True)
+    nodes["n2"] = node(
+        replace(nodes["n2"].status, ranks=[replace(nodes["n2"].status.ranks[0], step=reported)])
+    )
+    holders = options.pop("holders", ["n1", "n2", "n3"])
+    copies = [Copy("n1", Snapshot("0123abcd", number, 0, 40)) for number in range(3)]
+    for number, own in steps.items():
+        copies += [Copy(holders[number], Snapshot("0123abcd", number, 1, step, "slot")) for step in own]
+    ranks = {name: [replace(one, epoch=1) for one in found.status.ranks] for name, found in nodes.items()}
+    nodes = {name: node(replace(found.status, ranks=ranks[name])) for name, found in nodes.items()}
+    snapshot = recovery(nodes, StoredSnapshots(copies, ""), **options).way.snapshot
+    return snapshot.tier, snapshot.step
+
+
+ALL_SLOTS = {number: [48, 49, 50] for number in range(3)}
+
+
+@pytest.mark.parametrize(
+    ("steps", "reported", "options", "expected"),
+    [
+        (ALL_SLOTS, 49, {}, ("slot", 49)),  # step 49 is repeated, so that its losses are compared
+        (ALL_SLOTS, 48, {}, ("slot", 48)),
+        (ALL_SLOTS, 45, {}, ("slot", 50)),  # no slot would prove anything
+        ({**ALL_SLOTS, 1: [47, 48]}, 49, {}, ("slot", 48)),
+        ({**ALL_SLOTS, 1: []}, 49, {}, ("memory", 40)),
+        ({number: [30, 40] for number in range(3)}, 49, {}, ("memory", 40)),
+        (ALL_SLOTS, 49, {"source": "memory"}, ("memory", 40)),
+        (ALL_SLOTS, 49, {"holders": ["n1", "n3", "n3"]}, ("memory", 40)),  # n3 has never had rank 1
+    ],
+)
+def test_a_stalled_job_goes_back_to_the_slots_that_all_ranks_have(steps, reported, options, expected) -> None:
+    assert with_slots(steps, reported, **options) == expected
+
+
 @given(st.lists(st.sampled_from("abc"), min_size=2, max_size=12))
 def test_each_node_has_one_buddy_in_another_rack_where_possible(racks: list[str]) -> None:
     nodes = {f"n{at}": node(status(f"n{at}", rack=rack)) for at, rack in enumerate(racks)}

@@ -13,7 +13,8 @@ import torch.distributed as dist
 from gridagent import wire
 from gridagent.train.collectives.inner import inner_group
 from gridagent.train.rank.inventory import StateEntry, StateError, digests
-from gridagent.train.replication import snapshots, splitting
+from gridagent.train.replication import snapshots
+from gridagent.train.transport import splitting
 from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
 
 SECRET = b"s" * 32
@@ -32,7 +33,7 @@ def state(rank, *, model=0, moments=0, tensors=7):
 
 
 def splits_of(states):
-    checksums = [splitting.checksums(entries) for entries in states]
+    checksums = dict(enumerate(map(splitting.checksums, states)))
     return [splitting.split(entries, rank, checksums) for rank, entries in enumerate(states)]
 
 
@@ -112,3 +113,13 @@ def test_a_host_copy_notices_a_write_that_leaves_the_version(view):
     view(entries[12].data)[4321] = 0
     with pytest.raises(TornError):
         copy.finish()
+
+
+def test_slots_show_that_replicas_have_drifted_apart_since_their_snapshot():
+    splits = splits_of([state(0), state(1)])
+    splits = [splitting.with_witnesses(split, state(0), ()) for split in splits]
+    equal = [stored(rank, state(rank, model=1), splits[rank]) for rank in range(2)]
+    assert digests(list(put_together(equal, [SECRET] * 2)[1].values())) == digests(state(1, model=1))
+    drifted = [stored(rank, state(rank, model=1 + rank), splits[rank]) for rank in range(2)]
+    with pytest.raises(StateError, match="the replicas differed"):
+        put_together(drifted, [SECRET] * 2)

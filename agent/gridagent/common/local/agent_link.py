@@ -64,6 +64,7 @@ class Link:
         self._commands: list[threading.Thread] = []
         self._progress: dict[int, command_progress.CommandProgress] = {}  #: of the running commands, by id
         self.connected = threading.Event()
+        self.connections = 0  #: so far. A later one may lead to a new agent
         self._thread = threading.Thread(target=self._run, name="gridagent-link", daemon=True)
 
     def start(self) -> None:
@@ -161,6 +162,7 @@ class Link:
             time.sleep(backoff_s(failures, first_s=0.05, max_s=1.0))
 
     def _serve(self, sock: socket.socket) -> None:
+        self.connections += 1
         self.connected.set()
         try:
             self._read(sock)

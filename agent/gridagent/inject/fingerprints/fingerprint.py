@@ -23,6 +23,8 @@ VARIABLES, FILES, DATA = "variables", "open files", "data"
 #: The name of the registered loaders in `DATA`.
 TRAINING_DATA = "training data"
 _NAMED_MAX = 4
+#: So many variables are in the fingerprint of a slot.
+_FOLLOWED_MAX = 32
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -77,21 +79,40 @@ class Fingerprinter:
         self._at_start = values.plain
         self._data = {name: checksum_of_data(source) for name, source in {**values.data, **data}.items()}
         self.changed_elements: dict[str, int] = {}  #: of the changed tensors in the last `take`
+        self._last: dict[str, str] = {}  #: the variables of the last `take`
+        self._followed: set[str] = set()
+        self._skipped: set[int] = set()
 
     def take(self) -> Fingerprint:
         """Return the fingerprint of the present state."""
         subject = self._subject()
-        values = _values_of(subject)
-        changed = {
-            name: value
+        self._skipped = _checked_otherwise(subject)
+        values = Values(subject.roots, self._skipped, subject.own_attributes)
+        variables = self._changed(values)
+        self.changed_elements = {name: values.elements[name] for name in variables if name in values.elements}
+        # Those that keep changing come first, and among them those that are nearest to the script.
+        ranked = sorted(variables, key=lambda name: (self._last.get(name) == variables[name], len(name)))
+        self._followed = values.ways_to([*ranked[:_FOLLOWED_MAX], *values.files])
+        self._last = variables
+        return {**of_training_state(subject), VARIABLES: variables, FILES: _files(values), DATA: self._data}
+
+    def take_followed(self) -> Fingerprint:
+        """Return a quick fingerprint: of the data, and of some variables that the last `take` found changed.
+
+        What a load gets wrong, it gets wrong at any step. So these variables show it for the others too.
+        """
+        if not self._followed:
+            return {VARIABLES: {}, FILES: {}, DATA: self._data}
+        subject = self._subject()
+        values = Values(subject.roots, self._skipped, subject.own_attributes, self._followed)
+        return {VARIABLES: self._changed(values), FILES: _files(values), DATA: self._data}
+
+    def _changed(self, values: Values) -> dict[str, str]:
+        return {
+            name: f"{_checksum(value)} {len(values.owners[name])}"
             for name, value in values.plain.items()
             if not (name in self._at_start and _is_same(value, self._at_start[name])) and not is_clock(value)
         }
-        self.changed_elements = {name: values.elements[name] for name in changed if name in values.elements}
-        variables = {
-            name: f"{_checksum(value)} {len(values.owners[name])}" for name, value in changed.items()
-        }
-        return {**of_training_state(subject), VARIABLES: variables, FILES: _files(values), DATA: self._data}
 
     def check(self, saved: Fingerprint) -> list[Difference]:
         """Return how the state that has just been loaded differs from a fingerprint."""
@@ -238,6 +259,10 @@ def _differing(saved: Mapping[str, str], now: Mapping[str, str], *, is_complete:
 
 
 def _values_of(subject: Subject) -> Values:
+    return Values(subject.roots, _checked_otherwise(subject), subject.own_attributes)
+
+
+def _checked_otherwise(subject: Subject) -> set[int]:
     skipped = set(map(id, subject.own_objects))
     for module in subject.modules.values():
         for tensor in (*module.parameters(), *module.buffers()):
@@ -245,7 +270,7 @@ def _values_of(subject: Subject) -> Values:
             skipped.update((id(tensor), tensor.data_ptr()) if is_plain else (id(tensor),))
     for optimizer in subject.optimizers.values():
         skipped.update(map(id, (optimizer.state, optimizer.param_groups, *optimizer.param_groups)))
-    return Values(subject.roots, skipped, subject.own_attributes)
+    return skipped
 
 
 def _files(values: Values) -> dict[str, str]:

@@ -16,7 +16,7 @@ import sys
 import sysconfig
 import time
 import types
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -48,6 +48,7 @@ class Values:
         skipped: The ids of objects that are checked in another way or belong to the process, and the
             addresses of such tensors.
         own_attributes: Attributes that belong to the process, by their owner's id.
+        only: The walk visits only these names, as `ways_to` gives them. None: all.
     """
 
     def __init__(
@@ -55,9 +56,11 @@ class Values:
         roots: Mapping[str, object],
         skipped: Collection[int] = (),
         own_attributes: Mapping[int, Collection[str]] | None = None,
+        only: Collection[str] | None = None,
     ) -> None:
         self.plain: dict[str, object] = {}  #: a tensor or a random generator is there as its checksum
         self.owners: dict[str, str] = {}  #: for each of those, the object that holds it
+        self._holders: dict[str, str] = {}  #: the same for objects and open files
         self.elements: dict[str, int] = {}  #: of the tensors of floats
         self.objects: set[str] = set()
         self.skipped: dict[str, int] = {}  #: the ids of the skipped objects that it has met
@@ -67,15 +70,27 @@ class Values:
         self._samples: dict[str, torch.Tensor] = {}
         self._skipped_ids = set(skipped)
         self._seen = set(skipped)
-        self._todo = collections.deque(roots.items())
+        self._todo = collections.deque(pair for pair in roots.items() if only is None or pair[0] in only)
         self._seen.update(map(id, roots.values()))
         while self._todo and len(self.objects) < _OBJECTS_MAX:
             owner, value = self._todo.popleft()
             self.objects.add(owner)
             with contextlib.suppress(RuntimeError):  # another thread is changing it
                 for suffix, part in self._parts_of(value):
-                    self._visit(owner, owner + suffix if owner else suffix.lstrip("."), part)
+                    name = owner + suffix if owner else suffix.lstrip(".")
+                    if only is None or name in only:
+                        self._visit(owner, name, part)
         self.plain.update(checksums.of_tensors(self._samples))
+
+    def ways_to(self, names: Iterable[str]) -> set[str]:
+        """Return these names of values or open files, and those of the objects that lead to them."""
+        found: set[str] = set()
+        for leaf in names:
+            name: str | None = leaf
+            while name is not None and name not in found:
+                found.add(name)
+                name = self.owners.get(name, self._holders.get(name))
+        return found
 
     def _visit(self, owner: str, name: str, value: Any) -> None:
         kind = type(value)
@@ -94,12 +109,14 @@ class Values:
         elif open_files.is_being_read(value):
             if place := open_files.place_of(value):
                 self.files[name] = place
+                self._holders[name] = owner
         else:
             self._seen.add(id(value))
             if _is_data(kind):
                 self.data[name] = value
             if self._enters(kind, value):
                 self._todo.append((name, value))
+                self._holders[name] = owner
 
     def _visit_tensor(self, owner: str, name: str, tensor: Any) -> None:
         is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter)

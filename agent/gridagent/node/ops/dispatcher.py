@@ -53,7 +53,7 @@ LEASE_FREE |= {
 LEASE_FREE |= {"job.preempt", "job.start"}  # a scheduler does not wait for another run
 LEASE_FREE |= {"job.seal", "spare.offer", "spare.lend"}  # for a plan; the agent lends no GPU twice
 #: A restore waits for its ranks, which may be hung. That must not keep anybody from ending them.
-_RESTORES = frozenset({"checkpoint.load", "job.probe", "job.resume"})
+_RESTORES = frozenset({"checkpoint.load", "job.load_slots", "job.probe", "job.resume"})
 _ENDS_RANKS = frozenset({"runner.stop", "runner.end"})
 
 

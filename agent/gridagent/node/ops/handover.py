@@ -36,6 +36,7 @@ from gridagent.wire import (
     Replication,
     Resume,
     Shadow,
+    Shard,
     Snapshot,
     Specialise,
     Startup,
@@ -131,6 +132,7 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "job.checkpoint": Checkpointing,
     "job.convert": Snapshot,
     "job.portions": Portions,
+    "job.load_slots": Shard,
     "job.probe": _Describe,
     "job.resume": Resume,
 }

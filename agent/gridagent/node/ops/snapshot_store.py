@@ -22,6 +22,7 @@ from gridagent.common.host.memory import size_of
 from gridagent.common.identity import write_file
 from gridagent.errors import OpFailed
 from gridagent.node.checkpoint.shared_parent import is_safe, reclaim
+from gridagent.node.ops.slot_store import SlotStore
 from gridagent.node.users.rights import is_guest
 from gridagent.wire import Snapshot
 from gridagent.wire.owner import Owner
@@ -45,6 +46,7 @@ class SnapshotStore:
             "disk": Path(config.snapshot_disk or home.root) / "snapshots",
             **({"remote": Path(config.snapshot_remote)} if config.snapshot_remote else {}),
         }
+        self.slots = SlotStore()  #: they go with their series
         self._shelves = Path(f"{self.roots['memory']}-users").absolute()
         #: The series that may have files on this node.
         self.series = {path.name for tier in _EXPIRY_S for path in self._folders(tier)}
@@ -187,6 +189,7 @@ class SnapshotStore:
 
     def free(self, series: str) -> None:
         """Delete the series from memory."""
+        self.slots.free(series)
         for folder in (*_glob(self.roots["memory"], series), *_glob(self._shelves, f"{series}.*")):
             _remove(folder)
 
@@ -202,6 +205,7 @@ class SnapshotStore:
 
     def purge(self) -> list[Path]:
         """Delete all series from memory and disk, and return the folders that are still there."""
+        self.slots.give_back()
         folders = [*self._folders("memory"), *self._folders("disk"), *_glob(self._shelves, "*")]
         for folder in folders:
             _remove(folder)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import threading
+import time
 from collections.abc import AsyncIterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,12 +24,14 @@ from gridagent.node.checkpoint import snapshot_signature
 from gridagent.node.checkpoint.orders import Orders
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.node.ops import arguments
+from gridagent.node.ops.slot_store import JobUser
 from gridagent.node.ops.snapshot_store import MEMORY_KEPT, SnapshotStore
 from gridagent.node.sessions.server import Sessions
 from gridagent.node.sessions.state import Session
 from gridagent.node.telemetry.spool import Spool
 from gridagent.wire import Ask, Holder, OpRequest, RankStatus, Replication, Series, Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt
+from gridagent.wire.protection import SLOT
 
 _PIECE_BYTES = 1 << 20
 #: Timeout for sending to a buddy: a base plus a second per `_SEND_BYTES_PER_S`; less than the rank waits.
@@ -45,6 +48,7 @@ class _SeriesArgs(msgspec.Struct):
 
 class _List(_SeriesArgs):
     remote_ranks: set[int] | None = None  #: whose snapshots in the remote store are wanted; None: all
+    slots: bool = False  #: list the slots too
 
 
 class _Expect(_SeriesArgs):
@@ -89,6 +93,11 @@ class Snapshots:
         self._given_back_bytes = 0  #: no snapshot is kept until there is room for so much again
         self._short_pid: int | None = None  #: a rank of the job that has needed the memory
 
+    @property
+    def series(self) -> set[str]:
+        """Those of which this node may have snapshots or slots."""
+        return self.snapshot_store.series | self.snapshot_store.slots.series
+
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` for invalid args."""
         arguments(request, KINDS[request.kind])
@@ -102,6 +111,8 @@ class Snapshots:
                 self.snapshot_store.expect(series, {*senders, *self.snapshot_store.senders(series)})
                 if keeps_one is not None:
                     self.snapshot_store.set_keeps_one(series, keeps_one)
+            case _Fetch(snapshot, node, url) if snapshot.tier == SLOT:
+                await self._fetch_slot(snapshot, Holder(node, url), request.deadline_s)
             case _Fetch(snapshot, node, url):
                 with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
                     if node == self._node:
@@ -110,18 +121,30 @@ class Snapshots:
                         await asyncio.to_thread(_copy, file, snapshot.bytes, wanted, claim)
                     else:
                         await self._send(file, snapshot, Holder(node, url), request.deadline_s, wanted=True)
-            case _List(series, remote_ranks):
-                return [
-                    plain(stored)
-                    for tier in self.snapshot_store.roots
-                    for stored in await self._listed(tier, series, remote_ranks if tier == "remote" else None)
-                ]
+            case _List(series, remote_ranks, slots):
+                found = self.snapshot_store.slots.listed(series) if slots else []
+                for tier in self.snapshot_store.roots:
+                    found += await self._listed(tier, series, remote_ranks if tier == "remote" else None)
+                return list(map(plain, found))
             case _SeriesArgs(series):
                 await asyncio.to_thread(self.snapshot_store.free, series)
         return {}
 
+    async def _fetch_slot(self, slot: Snapshot, to: Holder, timeout_s: float) -> None:
+        slots = self.snapshot_store.slots
+        if to.node == self._node:
+            wanted = self.snapshot_store.path(slot, wanted=True)
+            with atomic_write(wanted) as file:
+                await asyncio.to_thread(
+                    slots.copy, slot, file, MemoryClaim(slot.bytes, "the slot", wanted.parent)
+                )
+            return
+        with open(os.memfd_create("gridagent-slot"), "w+b") as file:
+            await asyncio.to_thread(slots.copy, slot, file, MemoryClaim(slot.bytes, "the slot"))
+            await self._send(file, slot, to, timeout_s, wanted=True)
+
     async def handle_request(self, session: Session, ask: Ask) -> Any:
-        """Answer a rank's `shelf`, `room`, `draft`, `wanted` or `snapshot`. Raises `OpFailed`."""
+        """Answer a rank's request about snapshots or slots: see `Ask`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
                 series = msgspec.convert(ask.args, _SeriesArgs).series
@@ -132,6 +155,16 @@ class Snapshots:
                 return self.snapshot_store.open_draft(snapshot, session.owner)
             if ask.kind == "wanted":
                 return self.snapshot_store.open_wanted(snapshot, session.owner)
+            if ask.kind == "slots":
+                if not self._takes_checkpoints_in(session, snapshot):
+                    self._replication(session, snapshot)
+                self._check_relief()
+                return self.snapshot_store.slots.create(snapshot, _user_of(session), session.id)
+            if ask.kind == "left_slots" and session.protection.resuming:
+                is_own = snapshot.rank == session.rank
+                return self.snapshot_store.slots.open_left(snapshot, _user_of(session), is_own=is_own)
+            if ask.kind == "left_slots":
+                raise OpFailed("this rank does not wait for a checkpoint")
             if ask.kind == "room":
                 self._replication(session, snapshot)
                 await asyncio.to_thread(self.snapshot_store.prune, snapshot, MEMORY_KEPT - 1)
@@ -198,10 +231,14 @@ class Snapshots:
         if {rank.state for rank in ranks} != {"training"} or not all(rank.connected for rank in ranks):
             return
         store = self.snapshot_store
+        pids = {rank.job: rank.pid for rank in ranks}.values()  # in a fleet, each job has its own cgroup
+        slots_bytes = store.slots.held_bytes()
+        if slots_bytes and any(pressure(slots_bytes + store.held_bytes(), None, pid) for pid in pids):
+            store.slots.give_back()  # they go first, since they only save time
+            return
         if not (held_bytes := store.held_bytes()):
             return
-        # In a fleet, each job has its own cgroup.
-        for pid in {rank.job: rank.pid for rank in ranks}.values():
+        for pid in pids:
             if where := pressure(held_bytes, store.roots["memory"], pid):
                 self._given_back_bytes = held_bytes
                 self._short_pid = pid
@@ -229,7 +266,8 @@ class Snapshots:
         """Delete what ended jobs have left, and what running ones have no memory for."""
         for key in [key for key, assembly in self._assemblies.items() if assembly.expired]:
             self._assemblies.pop(key).discard()
-        if not self.snapshot_store.series:
+        self.snapshot_store.slots.drop_left(sessions.ranks(), time.monotonic())
+        if not self.series:
             return
         states = {
             (replication.series, r.state)
@@ -250,6 +288,12 @@ class Snapshots:
             )
         except OSError:
             return []
+
+    def _takes_checkpoints_in(self, session: Session, taken: Snapshot) -> bool:
+        saving = session.protection.saving
+        if saving is None or (taken.series, taken.rank) != (saving.order.series, session.rank):
+            return False
+        return self._orders.allows(session.owner, session.job, saving.order)
 
     def _replication(self, session: Session, taken: Snapshot) -> Replication:
         """Return the order under which a rank takes this snapshot. Raises `OpFailed` without one."""
@@ -352,3 +396,7 @@ def _copy(file: BinaryIO, size_bytes: int, path: Path, claim: MemoryClaim | None
             out.write(piece)
             if claim:
                 claim.filled(len(piece))
+
+
+def _user_of(session: Session) -> JobUser:
+    return JobUser(session.job, session.protection.tenant, session.guest)

@@ -41,6 +41,7 @@ class LoadedState:
         if world_size != reader.world_size or source not in reader.manifests:
             reader.require_all("the job's ranks have changed")
         self.shard, self._state = reader.manifests[source].shard, state
+        self.last_checkpoint = self.shard.checkpoint
         self._is_resized = world_size != reader.world_size
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
         repartition = Repartition(reader, state, saved, rank, world_size)
@@ -62,7 +63,7 @@ class LoadedState:
             if box_of(item) == box_of(piece.item) and not self._matches_saved(item, piece.tensor):
                 raise CheckpointError(f"{item.name} differs from what rank {source} saved")
         self.entries = with_device_rng(self.entries, state.rng_entries(), device.current())
-        self._check_model()
+        partial.check_model(self.entries, partial.residents(state))
         if world_size != reader.world_size:
             self._check_world(reader, saved)
             self._fit_fingerprint()
@@ -75,14 +76,18 @@ class LoadedState:
 
         `with_start`: also the variables that have not changed since the first step.
         """
-        settled = partial.copy_into_live(self.entries, partial.residents(self._state))
-        adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
-        partial.install(self._state, settled | adopted, before_rng, changes_only=not with_start)
+        install_copy(self._state, self.entries, before_rng, with_start=with_start)
         for name, entry in partial.residents(self._state).items():
             if self._digest(entry) != self._digests.get(name):
                 raise CheckpointError(f"{name} reads back differently after it was set")
         if self._is_resized:
             self._state.convert_to_present_size()
+
+    def before_probe(self) -> None:
+        """Do nothing: a checkpoint has looked closely at all variables."""
+
+    def after_probe(self) -> None:
+        """Likewise."""
 
     def _fit_fingerprint(self) -> None:
         """At another size, each rank has other shards, batches and random states."""
@@ -102,15 +107,6 @@ class LoadedState:
         """A loader that follows the job's size is left out: each rank's sampler picks its own batches."""
         loader = self._state.loaders.get(entry.name.partition("#")[0])
         return entry.category == "rng" or not (loader is None or getattr(loader, "follows_size", False))
-
-    def _check_model(self) -> None:
-        live = partial.residents(self._state)
-        partial.check_fit(self.entries, live)
-        for name, entry in self.entries.items():
-            if entry.category == "parameters" and name not in live:
-                raise CheckpointError(
-                    f"the checkpoint contains {name}, but this script has no such parameter"
-                )
 
     def _check_world(self, reader: CheckpointReader, saved: list[Item]) -> None:
         """Refuse a new world size unless the unsharded tensors were the same on all ranks."""
@@ -134,6 +130,15 @@ class LoadedState:
                 f"{differing[0]} differs between ranks and is not a DTensor of a module or an optimizer:"
                 f" resume on {plural(reader.world_size, 'rank')}"
             )
+
+
+def install_copy(
+    state: RankState, entries: dict[str, StateEntry], before_rng: Callable[[], None], *, with_start: bool
+) -> None:
+    """Set the state, and let it keep none of these tensors. Raises `StateError` and `TransferError`."""
+    settled = partial.copy_into_live(entries, partial.residents(state))
+    adopted = {name: _copy(entry) for name, entry in settled.items() if entry is entries[name]}
+    partial.install(state, settled | adopted, before_rng, changes_only=not with_start)
 
 
 def outcomes_in(reader: CheckpointReader) -> list[bytes]:

@@ -5,6 +5,7 @@ DDP the rebuilt buckets that the job had, and so bit-identical gradient sums.
 """
 
 import contextlib
+import functools
 import math
 import os
 import queue
@@ -35,7 +36,10 @@ from gridagent.wire.protection import NOT_IDENTICAL
 from gridagent.wire.runner import SKIP_STEPS
 
 if TYPE_CHECKING:
+    from gridagent.train.checkpoint.from_slots import LoadedSlots
     from gridagent.train.checkpoint.loading import LoadedState
+
+    Loaded = LoadedState | LoadedSlots
 
 #: A static graph is known after three steps.
 WARMUP_STEPS = 4
@@ -48,7 +52,7 @@ _SKIPPED = "with another command, only tensors are restored of what the script d
 
 
 class CheckpointRestorer:
-    """Handles the commands `load`, `probe` and `resume`, which raise `CheckpointError`."""
+    """Handles the commands `load`, `load_slots`, `probe` and `resume`, which raise `CheckpointError`."""
 
     def __init__(
         self, runtime: Runtime, feeds: Feeds, saver: CheckpointSaver, present_session: Callable[[], Any]
@@ -56,7 +60,7 @@ class CheckpointRestorer:
         self._present_session = present_session  #: another one once the script has begun a later run
         self._runtime, self._feeds, self._saver = runtime, feeds, saver
         self._warmup_left = WARMUP_STEPS
-        self._loaded: LoadedState | None = None
+        self._loaded: Loaded | None = None
         self._probed: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._command_lock = threading.Lock()
         self._loop_finished = False  #: the script has left its loop
@@ -94,33 +98,56 @@ class CheckpointRestorer:
 
         runtime = self._runtime
 
-        def work() -> wire.Vitals | None:
-            before, self._loaded = self._loaded and self._loaded.shard.step, None
+        def read() -> LoadedState | None:
             with contextlib.closing(RpcConnection(args["vault"])) as connection:
                 tenant, verb = args.get("tenant", runtime.tenant), args.get("verb", "manifests")
                 reader = CheckpointReader(connection, args["offer"], tenant, verb)
                 if self._is_of_later_run(outcomes_in(reader), reader.manifests[0].shard):
                     return None
-                if self._is_run_failing:
-                    raise CheckpointError("this process runs out of memory at the job's batch size")
-                loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
-            if self._loop_finished and loaded.shard.step != before:
-                raise CheckpointError(
-                    "the script left its training loop after loading a later checkpoint: restart the job"
-                )
-            self._install(loaded)
-            if resumes_by_itself():  # otherwise a person has chosen it, and reads the notes
-                acceptance.check(runtime.state, self._feeds, runtime.rank, is_resized=runtime.is_resized)
-            self._loaded = loaded
-            return replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard))
+                return LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
 
-        if (found := self._run_at_boundary(work)) is not None:
-            return wire.plain(found)
+        if (loaded := self._run_at_boundary(functools.partial(self._load, read))) is None:
+            return self._of_next_run().load(args)
+        return wire.plain(replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard)))
+
+    def load_slots(self, args: dict[str, Any]) -> Any:
+        """Like `load`, for the slots that a `Shard` names. The `Vitals` have only notes."""
+        from gridagent.train.checkpoint.from_slots import LoadedSlots
+
+        def read() -> LoadedSlots | None:
+            slots = LoadedSlots(self._runtime, msgspec.convert(args, wire.Shard))
+            return None if self._is_of_later_run(slots.outcomes, slots.shard) else slots
+
+        if (loaded := self._run_at_boundary(functools.partial(self._load, read))) is None:
+            return self._of_next_run().load_slots(args)
+        return wire.plain(wire.Vitals(notes=self._notes(loaded.shard)))
+
+    def _load(self, read: "Callable[[], Loaded | None]") -> "Loaded | None":
+        """Install and return what `read` returns. That is None if it is of a later training run."""
+        runtime = self._runtime
+        before, self._loaded = self._loaded and self._loaded.shard.step, None
+        if (loaded := read()) is None:
+            return None
+        if self._loop_finished and loaded.shard.step != before:
+            raise CheckpointError(
+                "the script left its training loop after loading a later checkpoint: restart the job"
+            )
+        self._install(loaded)
+        if resumes_by_itself():  # otherwise a person has chosen it, and reads the notes
+            acceptance.check(runtime.state, self._feeds, runtime.rank, is_resized=runtime.is_resized)
+        loaded.before_probe()
+        self._loaded = loaded
+        return loaded
+
+    def _of_next_run(self) -> "CheckpointRestorer":
+        """Have the script skip this training run, and return the restorer of its next."""
+        runtime = self._runtime
         runtime.startup.warm.clear()
         runtime.mailbox.jobs.put(_skip_run)
         if not runtime.startup.warm.wait(_COMMAND_S) or (session := self._present_session()) is None:
             raise CheckpointError("the script has not reached the training run of the checkpoint")
-        return session.resuming.load(args)
+        restorer: CheckpointRestorer = session.resuming
+        return restorer
 
     def _is_of_later_run(self, outcomes: list[bytes], shard: wire.Shard) -> bool:
         recording, key = self._runtime.registry.recording, shard.facts.get(RUN_KEY, "")
@@ -138,6 +165,8 @@ class CheckpointRestorer:
                 "it is of another training run than the script has begun, such as an earlier fold: if the"
                 " script skips that one by itself, start it without resuming"
             )
+        if self._is_run_failing:
+            raise CheckpointError("this process runs out of memory at the job's batch size")
         runs.join_later_run(self._runtime.state)
         return False
 
@@ -150,7 +179,9 @@ class CheckpointRestorer:
                 return ""
             self._probed = queue.SimpleQueue()
             self._runtime.mailbox.jobs.put(None)
-            return self._probed.get(timeout=_COMMAND_S)
+            loss = self._probed.get(timeout=_COMMAND_S)
+            self._runtime.at_boundary(self._loaded.after_probe, _COMMAND_S)
+            return loss
 
     def resume(self, args: dict[str, Any]) -> Any:
         """Commit: continue training from the loaded checkpoint."""
@@ -163,7 +194,7 @@ class CheckpointRestorer:
             runtime.admitted_generation = request.epoch
             self._install(loaded)
             runtime.resuming, runtime.first_generation = False, request.epoch
-            self._saver.taken = [(loaded.shard.step, request.checkpoint)]
+            self._saver.taken = [(loaded.shard.step, loaded.last_checkpoint)]
             self._saver.status = wire.Saving(request.order)
             if SKIP_STEPS not in os.environ:
                 runtime.skips = request.skips
@@ -190,7 +221,7 @@ class CheckpointRestorer:
                 raise CheckpointError("this process is already training")
             return self._runtime.at_boundary(work, _COMMAND_S)
 
-    def _install(self, loaded: "LoadedState") -> None:
+    def _install(self, loaded: "Loaded") -> None:
         self._runtime.state.poison()
         # What a later run starts with comes from the earlier ones, which this process has skipped.
         is_later = bool(self._runtime.registry.recording.run)

@@ -7,7 +7,6 @@ import importlib
 import logging
 import math
 import os
-import queue
 import select
 import sys
 import threading
@@ -25,7 +24,7 @@ from gridagent.common.redact import redacted_argv
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.finite import DivergedError, FiniteCheck
 from gridagent.train.common.guard import ErrorBoundary
-from gridagent.train.common.job_store import job_store
+from gridagent.train.common.job_store import StoreTimeout, ask_store
 from gridagent.train.common.support import version_of
 from gridagent.train.injected import SAVE_EVERY, SAVES_FOLDER, say_size
 from gridagent.train.rank.inventory import StateEntry
@@ -61,7 +60,6 @@ _URGENT = -1
 _SHRUNK = (
     "the job had shrunk: an absent rank has its own loader position and RNG, and all else from its adopter"
 )
-_STORE_S = 5.0
 #: A launched job's controller has ordered checkpoints so long after the first step, if it ever does.
 _ORDER_S, _ORDER_POLL_S = 15.0, 0.02
 
@@ -164,6 +162,8 @@ class CheckpointSaver:
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
+        if self._prepared and not self._clock.looks(status.order.schedule, runtime.step):
+            return
         is_wanted = self._free.is_set() and (
             self._is_retry_wanted or self.own_saves.is_due(status.stall_s, time.monotonic())
         )
@@ -190,7 +190,7 @@ class CheckpointSaver:
         # After a notice, the time that is left belongs to the script's own save.
         if runtime.leaving or runtime.preemption or runtime.aborted or runtime.frozen:
             return
-        if self._has_failed():
+        if self.has_failed():
             return
         with self.guard:
             if self._expects_order():
@@ -207,7 +207,7 @@ class CheckpointSaver:
                 saver._wait()
                 saver._write_final(replace(shard, rank=rank, loss=""))
 
-    def _has_failed(self) -> bool:
+    def has_failed(self) -> bool:
         """Return whether the script closes its session because of an error, as in a `finally` block."""
         error = sys.exc_info()[1]
         if error is None or id(error) == self._earlier_error_id:
@@ -371,6 +371,8 @@ class CheckpointSaver:
 
     def _boundary_entries(self) -> list[StateEntry]:
         runtime, state, rank = self._runtime, self._runtime.state, self._rank
+        runtime.written_files.look()
+        runtime.written_files.flush()
         if runtime.is_live:
             state.variables.note_hidden_writes()
         else:  # the steps have not looked
@@ -556,38 +558,40 @@ class CheckpointTimer:
         self._number, self._last_s = -1, -math.inf
         self._keys: list[str] = []
 
+    @staticmethod
+    def looks(schedule: Schedule, step: int) -> bool:
+        """Return whether one may be due before this step."""
+        is_early = bool(schedule.every_s) and step < schedule.every_steps and step.bit_count() == 1
+        return is_early or not step % schedule.every_steps
+
     def due(self, schedule: Schedule, step: int, *, is_wanted: bool = False) -> int | None:
         """Return the due checkpoint's number, which decides its tiers, or None. Raises `CheckpointError`.
 
         With a schedule in seconds, one that `is_wanted` comes early. So does a job's first one: until then, a
         restart has only the framework's resume.
         """
-        is_early = bool(schedule.every_s) and step < schedule.every_steps and step.bit_count() == 1
-        if step % schedule.every_steps and not is_early:
+        if not self.looks(schedule, step):
             return None
         if not schedule.every_s:
             return step // schedule.every_steps
         is_due = is_wanted or time.monotonic() - self._last_s >= schedule.every_s
         proposal = self._number + 1 if is_due else -1
-        answer: queue.SimpleQueue[int] = queue.SimpleQueue()
-        args = (job_store(), f"gridagent/checkpoint/{step}", proposal, answer)
-        threading.Thread(target=self._agree, args=args, daemon=True).start()  # the store's host may be frozen
         try:
-            number = answer.get(timeout=_STORE_S)
-        except queue.Empty:
+            number = ask_store(functools.partial(self._agree, f"gridagent/checkpoint/{step}", proposal))
+        except StoreTimeout:
             raise CheckpointError("timed out asking the job's store whether a checkpoint is due") from None
+        except ConnectionError:  # if the store's host took a checkpoint before it ended, so should we
+            number = proposal
         if number < 0:
             return None
         self._number, self._last_s = number, time.monotonic()
         return number
 
-    def _agree(self, store: Any, key: str, ours: int, answer: queue.SimpleQueue[int]) -> None:
-        try:
-            answer.put(int(store.compare_set(key, "", str(ours))))
-        except RuntimeError:  # the store's host died or finished: if it took a checkpoint, so should we
-            answer.put(ours)
+    def _agree(self, key: str, ours: int, store: Any) -> int:
+        agreed = int(store.compare_set(key, "", str(ours)))
         if self._deletes_keys:
             self._keys.append(key)
             with contextlib.suppress(RuntimeError):
                 if len(self._keys) > 64:
                     store.delete_key(self._keys.pop(0))
+        return agreed

@@ -14,7 +14,6 @@ connections are watched while any is in flight, and results count only after `co
 vote once for the whole step, and after it for each collective.
 """
 
-import contextlib
 import functools
 import math
 import re
@@ -124,8 +123,11 @@ class FailureHandler:
     def wait_for(self, work: Any, method: str, timeout: timedelta = timedelta(0)) -> None:
         """Like `wait`. Most collectives end at once, and handing them to a thread would double their time."""
         if method in _WAITS_WITH_TIMEOUT and type(work) is dist.Work and not timeout:
-            with contextlib.suppress(RuntimeError):  # it goes on; or it has failed, and says so again
+            try:
                 work.wait(_DIRECT_WAIT)
+            except RuntimeError:  # it goes on; or it has failed, and says so again
+                pass
+            else:
                 return
         held = [functools.partial(work.wait, timeout)]  # no name may keep it while the wait is abandoned
         del work
@@ -158,7 +160,8 @@ class FailureHandler:
 
     def future(self, inner: Any, method: str, args: tuple[Any, ...], thread: int) -> Any:
         """Return a future with the value of `inner`, or with the first argument once anything has failed."""
-        devices: Any = list({tensor.device for tensor in tensors_in(args) if not tensor.is_cpu})
+        tensors = tensors_in(args) if _has_accelerator() else ()
+        devices: Any = list({tensor.device for tensor in tensors if not tensor.is_cpu})
         result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 
         def failed(_why: str) -> None:
@@ -380,6 +383,11 @@ class TolerantWork(dist.Work):
         future = self._failures.future(inner, self._method, self._args, self._thread)
         GUARD_TIME.count_since(began_s)
         return future
+
+
+@functools.cache
+def _has_accelerator() -> bool:
+    return bool(device.accelerator_type())
 
 
 def _destroy_groups(dropped: list[Any], aborted: threading.Event, notice_s: float) -> None:

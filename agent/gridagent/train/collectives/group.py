@@ -220,6 +220,13 @@ class ForwardingGroup(ProcessGroup):
                 return work
             answer = functools.partial(self._run, method, args, kwargs)
             return registry.recording.replay_tensors(self, method, args, answer)
+        is_recorded = registry.tape or registry.recording.may_record(method)
+        if not is_recorded and self._batch is None and method != "_end_coalescing":
+            return self._run(method, args, kwargs)
+        return self._run_and_record(method, args, kwargs)
+
+    def _run_and_record(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        registry = self.registry
         taped = registry.tape and registry.tape.record(self, method, args or tuple(kwargs.values()))
         records = list(filter(None, (registry.recording.record_tensors(self, method, args), taped)))
         if method == "_end_coalescing":
@@ -272,10 +279,11 @@ class ForwardingGroup(ProcessGroup):
         return guarded
 
     def _start_for_script(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if not GUARD_TIME.is_on or method == "barrier":
+            return self.start(method, args, kwargs)
         began_s = GUARD_TIME.now_s()
         work = self.start(method, args, kwargs)
-        if method != "barrier":
-            GUARD_TIME.leave_out_since(began_s)
+        GUARD_TIME.leave_out_since(began_s)
         return work
 
     def start(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -513,6 +521,8 @@ def _forwarder(method: str) -> Callable[..., Any]:
         return self.forward(method, args, kwargs)
 
     def timed_call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
+        if not GUARD_TIME.is_on:
+            return self.forward(method, args, kwargs)
         began_s = GUARD_TIME.now_s()
         try:
             return self.forward(method, args, kwargs)

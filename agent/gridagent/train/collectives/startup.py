@@ -166,9 +166,13 @@ class StartupRecording:
         missed = dict.fromkeys(where for where, at in self._missed if not (at and at <= restored))
         return [f"the result of {where} is not recorded, so a spare uses a placeholder" for where in missed]
 
+    def may_record(self, method: str) -> bool:
+        """Return whether `record_tensors` needs to see a collective of this kind now."""
+        return self.enabled and (self.phase is not ProcessPhase.TRAINING or method.startswith(_ONE_WAY))
+
     def record_tensors(self, group: Any, method: str, args: tuple[Any, ...]) -> Callable[[], object] | None:
         """Return what to call once a live collective has completed; None if it is not recorded."""
-        if not self.enabled or (self.phase is ProcessPhase.TRAINING and not method.startswith(_ONE_WAY)):
+        if not self.may_record(method):
             return None
         outputs = _outputs(method, args)
         if not outputs or (self.phase is ProcessPhase.TRAINING and outputs[0].is_floating_point()):

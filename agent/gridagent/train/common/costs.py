@@ -12,6 +12,8 @@ from gridagent.wire import Costs
 
 #: A median needs this many steps, because the first ones of a process do more than the later ones.
 _STEPS_MIN, _STEPS_KEPT = 7, 31
+#: Once so many are kept, one step in this many is timed. It is a prime, since scripts have round intervals.
+_TIMED_STEPS = 13
 #: One snapshot alone may have met another load on the machine.
 _SNAPSHOTS_MIN, _SNAPSHOTS_KEPT = 2, 5
 #: For about this long after a rank's first step, warm Pythons import their libraries on its node's cores.
@@ -58,23 +60,28 @@ class GuardTime:
     and the script would have waited for that collective anyway.
     """
 
-    now_s = staticmethod(time.thread_time)
-
     def __init__(self) -> None:
+        self.is_on = True  #: reading that clock is a system call, so only some steps are timed
         self._total_s = 0.0
         self._sampled_s = 0.0
 
+    def now_s(self) -> float:
+        """Return the clock's reading; 0 in a step that is not timed."""
+        return time.thread_time() if self.is_on else 0.0
+
     def count_since(self, began_s: float) -> None:
-        self._total_s += time.thread_time() - began_s
+        if began_s:
+            self._total_s += time.thread_time() - began_s
 
     def leave_out_since(self, began_s: float) -> None:
         """Take back a time that is being counted, but that the script would have spent without us."""
-        self._total_s -= time.thread_time() - began_s
+        if began_s:
+            self._total_s -= time.thread_time() - began_s
 
-    def take_s(self) -> float:
-        """Return the time since the last call, with that of the thread which samples the stack."""
+    def take_s(self, steps: int) -> float:
+        """Return the time of the timed step, one of so many, with its part of the stack sampler's."""
         sampled_s = phases.sampler.delay_s if phases.sampler else 0.0
-        total_s = self._total_s + sampled_s - self._sampled_s
+        total_s = self._total_s + (sampled_s - self._sampled_s) / steps
         self._total_s = 0.0
         self._sampled_s = sampled_s
         return max(0.0, total_s)
@@ -113,6 +120,11 @@ class WholeSteps:
         else:
             steps, time_s = self._disturbed
             self._disturbed = (steps + 1, time_s + now_s - before_s)
+
+    @property
+    def usual_s(self) -> float:
+        """The time of an undisturbed step; 0: unknown."""
+        return _median(self._usual_s)
 
     def take_delay_s(self) -> float | None:
         """Return the time that the disturbed steps have lost; None if the usual step is unknown."""
@@ -182,6 +194,7 @@ class CostMeter:
     def __init__(self, on_change: Callable[[], None]) -> None:
         self.costs = Costs()
         self.in_step = Stopwatch()  #: encloses our own work in each step
+        self.slot_s = 0.0  #: as in `Costs`
         self._snapshots = SnapshotCosts()
         self._on_change = on_change
         self._undone_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
@@ -191,17 +204,23 @@ class CostMeter:
         self._stored: Stored | None = None
         self._report_s = 0.0
         self._could_be_undone = False
+        self._steps = 0  #: since the last timed one
+        GUARD_TIME.is_on = True
 
-    def step_ended(self, *, can_be_undone: bool, obstacle: str) -> None:
+    def step_ended(self, *, can_be_undone: bool, obstacle: Callable[[], str]) -> None:
         """Count a step. `obstacle`: see `Costs`."""
-        steps_s = self._undone_steps_s if can_be_undone else self._plain_steps_s
-        steps_s.append(max(0.0, self.in_step.total_s))
-        self.in_step.total_s = 0.0
-        self._guards_s.append(GUARD_TIME.take_s())
         self._count_snapshot()
+        self._steps += 1
+        in_step_s, self.in_step.total_s = self.in_step.total_s, 0.0
+        steps_s = self._undone_steps_s if can_be_undone else self._plain_steps_s
         if can_be_undone != self._could_be_undone:  # the last figures are of another mode
             self._could_be_undone = can_be_undone
             self._report_s = 0.0
+        if GUARD_TIME.is_on:
+            steps_s.append(max(0.0, in_step_s))
+            self._guards_s.append(GUARD_TIME.take_s(self._steps))
+            self._steps = 0
+        GUARD_TIME.is_on = len(steps_s) < _STEPS_KEPT or self._steps + 1 >= _TIMED_STEPS
         if len(steps_s) < _STEPS_MIN or time.monotonic() < self._report_s:
             return
         self._report_s = time.monotonic() + _REPORT_S
@@ -210,12 +229,18 @@ class CostMeter:
             step_s=_median(steps_s),
             snapshot_s=self._snapshots.cost_s,
             copy_s=self._snapshots.copy_s,
-            obstacle=obstacle,
+            obstacle=obstacle(),
             guards_s=_median(self._guards_s),
+            slot_s=self.slot_s,
         )
         if _differ(self.costs, now):
             self.costs = now
             self._on_change()
+
+    @property
+    def usual_step_s(self) -> float:
+        """The time of a step beside which no snapshot is stored; 0: unknown."""
+        return self._whole_steps.usual_s
 
     def asks_for_snapshot(self) -> bool:
         """See `SnapshotCosts`."""
@@ -255,6 +280,7 @@ def _differ(before: Costs, now: Costs) -> bool:
         (before.snapshot_s, now.snapshot_s),
         (before.copy_s, now.copy_s),
         (before.guards_s, now.guards_s),
+        (before.slot_s, now.slot_s),
     )
     is_near = all(math.isclose(old, new, rel_tol=_CHANGE_SHARE) for old, new in pairs)
     return not is_near or before.obstacle != now.obstacle

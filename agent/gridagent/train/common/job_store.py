@@ -1,9 +1,19 @@
 """The job's store, in which ranks agree without a collective."""
 
 import functools
-from typing import Any
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import torch.distributed as dist
+
+T = TypeVar("T")
+_ANSWER_S = 5.0
+
+
+class StoreTimeout(Exception):
+    """The store's host may be frozen."""
 
 
 def job_store() -> Any:
@@ -17,6 +27,31 @@ def job_store() -> Any:
         return getter()
     world: Any = dist.group.WORLD
     return world.get_group_store()
+
+
+def ask_store(work: Callable[[Any], T]) -> T:
+    """Call `work` with the job's store, in a thread, and return its result.
+
+    Raises `StoreTimeout`, and `ConnectionError` if the store's host has died or finished.
+    """
+    store = job_store()
+    outcome: queue.SimpleQueue[tuple[Any, Exception | None]] = queue.SimpleQueue()
+
+    def run() -> None:
+        try:
+            outcome.put((work(store), None))
+        except Exception as error:
+            outcome.put((None, error))
+
+    threading.Thread(target=run, name="gridagent-store", daemon=True).start()
+    try:
+        result, error = outcome.get(timeout=_ANSWER_S)
+    except queue.Empty:
+        raise StoreTimeout from None
+    if error is not None:
+        raise ConnectionError(str(error)) if isinstance(error, RuntimeError) else error
+    found: T = result
+    return found
 
 
 @functools.cache

@@ -27,6 +27,9 @@ class EvalWorkers:
 
     def note(self) -> None:
         """Call it after each step, and before and after each evaluation."""
+        if getattr(self._step, "started_loaders", None) == self._noted == () and not self._running():
+            self._at_first_note = self._at_first_note or ()
+            return
         if self._at_first_note is None:
             self._at_first_note = self._noted = tuple(sorted(self._running()))
         restored = tuple(getattr(self._step, "started_loaders", self._at_first_note))

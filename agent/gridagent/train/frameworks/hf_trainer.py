@@ -464,7 +464,9 @@ class _TrainerRun(Run):
             self._step.tr_loss = variables["tr_loss"]
         if self.session.is_owner:  # a state without them must not get those of a warm-up
             own = vars(self._trainer)
-            self._step.origins = tuple((name, own[name]) for name in _ORIGINS if name in own)
+            origins = tuple([(name, own[name]) for name in _ORIGINS if name in own])
+            if origins != getattr(self._step, "origins", None):  # a new object would count as a change
+                self._step.origins = origins
 
     def _after_restore(self) -> None:
         """Run what follows a step's end."""

@@ -77,7 +77,7 @@ def is_warming() -> bool:
     """Return whether this process runs the script without holding a rank."""
     session = CONTEXT.session
     if session is not None:
-        return not session.is_owner
+        return not session.runtime.is_owner
     return CONTEXT.is_catching_up or CONTEXT.registry.fake_group_factory is not None
 
 
@@ -125,7 +125,8 @@ def without_moves(why: str) -> str:
 
 def is_shadowing() -> bool:
     """Return whether this process computes a rank's steps beside it, for a proof."""
-    return CONTEXT.session is not None and CONTEXT.session.proofs.is_replaying
+    session = CONTEXT.session
+    return session is not None and not session.runtime.is_owner and session.proofs.is_replaying
 
 
 def uses_tracker(callback: Any) -> bool:

@@ -22,13 +22,12 @@ from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rank.saved_files import LostSteps
-from gridagent.train.replication import splitting
 from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
 from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.shrink import adopters_in
-from gridagent.train.transport import partial
+from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.channels import Channels
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.interface import Transport
@@ -101,7 +100,7 @@ class StateSource:
             MemoryClaim(others * sum(entry.nbytes for entry in entries.values()), "the rest of the snapshot")
             entries = splitting.put_together(head, entries, world, secret, timeout_s)
         # A target compares SHA-256 digests of its whole state with what it has installed.
-        if not self._runtime.is_owner and (head.sharers or head.hash != "sha256"):
+        if not self._runtime.is_owner and (head.sharers or head.hash != "sha256" or not head.digests):
             head = msgspec.structs.replace(head, digests=digests(list(entries.values())), hash="sha256")
         self._snapshot = head, entries
 
@@ -264,9 +263,7 @@ def _copy_snapshot(loaded: dict[str, StateEntry], state: RankState) -> dict[str,
     """Copy a snapshot's tensors into the live ones. Raises `TransferError` if it is of another model."""
     state.fit_buffers(loaded)
     live = partial.residents(state)
-    partial.check_fit(loaded, live)
-    if added := [name for name, one in loaded.items() if one.category == "parameters" and name not in live]:
-        raise TransferError([f"{added[0]} is in the snapshot, but not in this process's model"])
+    partial.check_model(loaded, live)
     return partial.copy_into_live(loaded, live)
 
 

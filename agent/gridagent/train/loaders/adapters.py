@@ -69,8 +69,12 @@ def unwrapped(loader: Any) -> Any:
 
 def _epochs(roots: Iterable[Any]) -> dict[str, int]:
     """Return what `set_epoch` was last called with, for each part that keeps it under a usual name."""
+    return _epochs_in(parts_of(roots))
+
+
+def _epochs_in(parts: Iterable[tuple[str, Any]]) -> dict[str, int]:
     found = {}
-    for path, part in parts_of(roots):
+    for path, part in parts:
         if _PASSES in getattr(part, "__dict__", ()):
             found[path] = vars(part)[_PASSES]
         elif hasattr(type(part), "set_epoch"):
@@ -123,7 +127,11 @@ def reads_same_shard(own: Any, other: Any, world_size: int) -> bool:
 
 def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
     """Return the generators of these loaders and of their samplers, by path."""
-    found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in parts_of(roots)}
+    return _generators_in(parts_of(roots))
+
+
+def _generators_in(parts: Iterable[tuple[str, Any]]) -> dict[str, torch.Generator]:
+    found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in parts}
     return {path: value for path, value in found.items() if isinstance(value, torch.Generator)}
 
 
@@ -158,9 +166,9 @@ class LoaderSettings:
         self._loaders = loaders
 
     def state_dict(self) -> dict[str, Any]:
-        generators = generators_of(self._loaders)
-        states = {path: bytes(memory_of(value.get_state())) for path, value in generators.items()}
-        return {"epochs": _epochs(self._loaders), "generators": states}
+        parts = list(parts_of(self._loaders))
+        states = {path: bytes(memory_of(value.get_state())) for path, value in _generators_in(parts).items()}
+        return {"epochs": _epochs_in(parts), "generators": states}
 
     def load_state_dict(self, settings: dict[str, Any]) -> None:
         _set_epochs(self._loaders, settings["epochs"])

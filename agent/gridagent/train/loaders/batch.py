@@ -19,6 +19,7 @@ from gridagent.train.variables.baseline import Snapshot
 
 #: Immutable types.
 _PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
+_CONTAINERS = frozenset((dict, list, tuple))
 _DEPTH_MAX = 32
 _SAMPLE_ELEMENTS = 4096
 
@@ -114,12 +115,13 @@ def _is_dense(tensor: Tensor) -> bool:
 def _marks(value: Any, depth: int, mark_tensor: Callable[[Tensor], Mark]) -> Iterator[Mark]:
     if depth > _DEPTH_MAX:
         raise Opaque("a structure that is nested too deeply or contains itself")
-    if isinstance(value, Tensor) and not _is_dense(value):
-        raise Opaque("a tensor that is sparse or nested, or has no memory of its own")
-    own = mark_tensor(value) if isinstance(value, Tensor) else _leaf_mark(value)
-    if own is not None:
-        yield own
-        return
+    if type(value) not in _CONTAINERS:
+        is_tensor = isinstance(value, Tensor)
+        if is_tensor and not _is_dense(value):
+            raise Opaque("a tensor that is sparse or nested, or has no memory of its own")
+        if (own := mark_tensor(value) if is_tensor else _leaf_mark(value)) is not None:
+            yield own
+            return
     head, items = _container_parts(value)
     yield head
     for item in items:
@@ -139,7 +141,7 @@ def _leaf_mark(value: Any) -> Mark | None:
 
 def _container_parts(value: Any) -> tuple[Mark, list[Any]]:
     """Return a container's own mark and its items."""
-    if isinstance(value, Mapping):
+    if isinstance(value, (dict, Mapping)):
         return ("mapping", *map(repr, value)), list(value.values())
     if isinstance(value, list | tuple):
         return (type(value).__name__, len(value)), list(value)

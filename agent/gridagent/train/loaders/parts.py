@@ -19,4 +19,6 @@ def parts_of(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
                 yield path, part
                 inside = getattr(part, "__dict__", {})
                 below += [(f"{path}.{key}", inside[key]) for key in PARTS if inside.get(key) is not None]
+        if not below:
+            return
         level = below

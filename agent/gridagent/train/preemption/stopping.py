@@ -48,6 +48,7 @@ class Preemptions:
         self._verdict, self._is_saved = "", False
         self._judged = threading.Event()
         self._pid = os.getpid()
+        self._resumes_by_itself = resumes_by_itself()
         atexit.register(self._exit_if_leaving)
 
     def watch(self) -> None:
@@ -55,7 +56,7 @@ class Preemptions:
         runtime = self._runtime
         if runtime.link is None:
             return
-        resumes = resumes_by_itself() and (runtime.is_owner or runtime.resuming)
+        resumes = self._resumes_by_itself and (runtime.is_owner or runtime.resuming)
         if resumes or (runtime.is_owner and (runtime.identity.seat.home or self._takes_checkpoints())):
             self._signals.hold()
         else:

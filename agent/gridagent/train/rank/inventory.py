@@ -288,7 +288,16 @@ class RankState:
             entries += _module_entries(name, unwrap(module))
         entries += self.marker_entries()
         for name, optimizer in self.optimizers.items():
-            entries += _optimizer_entries(name, optimizer, self._changed_members(name))
+            tensors, states = optimizer_state_entries(name, optimizer)
+            entries += tensors
+            entries += optimizer_settings_entries(name, optimizer, states, self.changed_members(name))
+        entries += self.object_entries(loaders=loaders, variables=variables)
+        entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
+        return entries
+
+    def object_entries(self, *, loaders: bool, variables: bool) -> list[StateEntry]:
+        """Return the part of the `inventory` that is in no module, optimizer or random state."""
+        entries: list[StateEntry] = []
         for name, tree in self.trees.items():
             entries += object_entries(name, tree)
         if variables:
@@ -299,8 +308,12 @@ class RankState:
         if loaders:
             for name, loader in self.loaders.items():
                 entries += tree_entries(name, "other", loader.state_dict())
-        entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
         return entries
+
+    def followed_entries(self) -> list[StateEntry]:
+        """Like `fingerprint_entries`, but cheap: see `Fingerprinter.take_followed`."""
+        encoded = self.checks.take(only_followed=True)
+        return tree_entries(FINGERPRINT, "other", encoded) if encoded else []
 
     def fingerprint_entries(self) -> list[StateEntry]:
         """Return what a save adds to the `inventory`, so that its load is checked."""
@@ -329,7 +342,7 @@ class RankState:
             StateEntry(f"{name}{ATTRIBUTES}", "other", _EMPTY) for name in (*self.modules, *self.optimizers)
         ]
 
-    def _changed_members(self, name: str) -> list[list[int | str]]:
+    def changed_members(self, name: str) -> list[list[int | str]]:
         """Name the parameters of each group, if the script has added or removed any. Raises `StateError`."""
         now, first = _members(self.optimizers[name]), self._first_members[name]
         is_as_at_first = [list(map(id, group)) for group in now] == [list(map(id, group)) for group in first]
@@ -500,7 +513,7 @@ class RankState:
         for name, optimizer in self.optimizers.items():
             scalars = received_tree(f"{name}#scalars", received)
             self._is_regrouped[name] = "members" in scalars
-            if "members" in scalars or self._changed_members(name):
+            if "members" in scalars or self.changed_members(name):
                 set_members(optimizer, self._find_members(name, scalars.get("members")))
             set_extra_state(optimizer, received_tree(f"{name}#further", received))
             _apply_optimizer(name, optimizer, scalars, received)
@@ -557,9 +570,16 @@ def _module_entries(name: str, module: nn.Module) -> list[StateEntry]:
         entries += tensor_entries(f"{name}/{key}", "parameters", parameter)
     for key, buffer in module.named_buffers():
         entries += tensor_entries(f"{name}/{key}", "buffers", buffer)
-    for path, child in with_extra_state(module):
-        entries += tree_entries(f"{name}/{path}#extra", "buffers", child.get_extra_state())
-    return entries
+    return entries + extra_state_entries(name, with_extra_state(module))
+
+
+def extra_state_entries(name: str, children: Iterable[tuple[str, nn.Module]]) -> list[StateEntry]:
+    """Return the entries of a module's children that have extra state. Raises `StateError`."""
+    return [
+        entry
+        for path, child in children
+        for entry in tree_entries(f"{name}/{path}#extra", "buffers", child.get_extra_state())
+    ]
 
 
 def object_entries(name: str, tree: Any) -> list[StateEntry]:
@@ -609,10 +629,21 @@ def rng_entries_of(rng: Rng) -> list[StateEntry]:
     """Return the entries of these random states."""
     tensors = {name: StateEntry(name, "rng", value) for name, value in rng.tensors.items()}
     devices = [name for name in tensors if name in ("rng/torch", DEVICE_RNG)]
-    entries = [*(tensors.pop(name) for name in devices), *tree_entries("rng/python", "rng", rng.python)]
+    entries = [*(tensors.pop(name) for name in devices), _rng_entry("rng/python", rng.python)]
     if rng.numpy is not None:
-        entries += tree_entries("rng/numpy", "rng", rng.numpy)
+        entries.append(_rng_entry("rng/numpy", rng.numpy))
     return [*entries, *tensors.values()]
+
+
+#: By name: the last state, and its entry. `Rng` gives the same object again while nothing is drawn.
+_last_rng_entries: dict[str, tuple[Any, StateEntry]] = {}
+
+
+def _rng_entry(name: str, state: tuple[Any, ...]) -> StateEntry:
+    last = _last_rng_entries.get(name)
+    if last is None or last[0] is not state:
+        last = _last_rng_entries[name] = state, tree_entries(name, "rng", state)[0]
+    return last[1]
 
 
 def tree_entries(name: str, category: str, tree: Any) -> list[StateEntry]:
@@ -657,12 +688,12 @@ def is_sharded(value: Any) -> bool:
     return hasattr(value, "_local_tensor")
 
 
-def _optimizer_entries(
-    name: str, optimizer: torch.optim.Optimizer, members: list[list[int | str]]
-) -> list[StateEntry]:
-    """Return an entry for each tensor of the per-parameter state, and packed entries for the rest.
+def optimizer_state_entries(
+    name: str, optimizer: torch.optim.Optimizer
+) -> tuple[list[StateEntry], dict[int, dict[str, Any]]]:
+    """Return an entry for each tensor of the per-parameter state, and a tree with the rest of that state.
 
-    The packed tree marks the state values that are tensors, so that a missing tensor is noticed. Raises
+    The tree marks the state values that are tensors, so that a missing tensor is noticed. Raises
     `StateError` if the state is kept elsewhere.
     """
     if why := kept_elsewhere(optimizer):
@@ -675,6 +706,14 @@ def _optimizer_entries(
                 entries += tensor_entries(f"{name}/{index}/{key}", "optimizer", value)
                 value = _reference(f"{name}/{index}/{key}", value)
             states.setdefault(index, {})[key] = value
+    return entries, states
+
+
+def optimizer_settings_entries(
+    name: str, optimizer: torch.optim.Optimizer, states: Any, members: list[list[int | str]]
+) -> list[StateEntry]:
+    """Return an optimizer's other entries. `states` is the tree from `optimizer_state_entries`."""
+    entries: list[StateEntry] = []
     groups: list[dict[str, Any]] = []
     for number, group in enumerate(optimizer.param_groups):
         settings = {key: value for key, value in group.items() if key not in ("params", "param_names")}

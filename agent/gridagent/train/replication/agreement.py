@@ -25,7 +25,7 @@ from gridagent.wire.protection import RecoveryMode
 #: A new order or a new standby takes effect within this time, unless meetings would cost more than the share.
 _APART_S, _COST_SHARE = 5.0, 0.0005
 #: Names the form of a meeting's message too.
-_MEETINGS = "gridagent/meetings-2"
+_MEETINGS = "gridagent/meetings-3"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +37,7 @@ class Proposal:
     next_step: int  #: the boundary of the next meeting, at the latest
     is_ready: bool = False  #: for a snapshot out of turn
     asks: bool = False  #: for one, as after its script's save. It is taken if all are ready
+    slot_steps: int = 0  #: between two slots, at least; 0: there are none
 
 
 class SnapshotAgreement:
@@ -59,6 +60,11 @@ class SnapshotAgreement:
         """Whether all ranks take part."""
         return self._next_step is not None
 
+    @property
+    def is_between_meetings(self) -> bool:
+        """Whether the next meeting is at a later boundary than this."""
+        return self._next_step is not None and self._runtime.step < self._next_step
+
     def is_due(self, series: str) -> bool:
         """Return whether the ranks meet at this boundary."""
         if self._next_step is None:
@@ -77,17 +83,20 @@ class SnapshotAgreement:
         began_s = time.monotonic()
         accepts = [mode in own.modes for mode in AGREED_MODES]
         wishes = [own.takes_snapshot, own.is_ready, not own.asks]
-        values = torch.tensor([*wishes, *accepts, own.next_step], device="cpu")
+        values = torch.tensor(
+            [*wishes, *accepts, own.next_step, own.slot_steps, -own.slot_steps], device="cpu"
+        )
         options: Any = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MIN
         if not self._guarded(lambda: world_call("allreduce", [values], options).wait()):
             return None
-        are_all_due, are_all_ready, asks_nobody, *accepts, self._next_step = values.tolist()
+        are_all_due, are_all_ready, asks_nobody, *accepts, self._next_step, fewest, most = values.tolist()
+        slot_steps = -most if fewest else 0
         takes_snapshot = are_all_due or (are_all_ready and not asks_nobody)
         modes = frozenset(itertools.compress(AGREED_MODES, accepts))
         self._last_meeting = (self._runtime.step, time.monotonic())
         self._shortest_s = min(self._shortest_s, time.monotonic() - began_s)
-        return Proposal(bool(takes_snapshot), modes, self._next_step)
+        return Proposal(bool(takes_snapshot), modes, self._next_step, slot_steps=slot_steps)
 
     def gather(self, values: list[int]) -> list[list[int]]:
         """After `meet`, return these values of every rank; nothing if one of them is gone."""

@@ -12,15 +12,13 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from io import FileIO
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 import msgspec
-import torch
-from torch import Tensor
 
 from gridagent import wire
 from gridagent.common.host.memory import MemoryClaim, check_snapshot_fits
@@ -32,25 +30,27 @@ from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.rank.inventory import StateEntry, StateError, digests
 from gridagent.train.rank.own_saves import OwnSaves
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.replication import splitting
 from gridagent.train.replication.agreement import Proposal, SnapshotAgreement
-from gridagent.train.replication.splitting import Split
+from gridagent.train.slots import slot_format
+from gridagent.train.slots.overlap import Overlap
+from gridagent.train.slots.taking import Slots
 from gridagent.train.state.hashes import HashMissing, known_hashes
 from gridagent.train.state.shares import SHARES, unpack_shares
-from gridagent.train.state.tensors import computable
-from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.step.mode import ModeChoice, RankFacts, acceptable_modes, choose_mode, wanted_mode
-from gridagent.train.transport import partial
+from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
 from gridagent.train.transport.partial import Head
-from gridagent.wire.protection import EscrowKey, RecoveryMode, SnapshotKey
+from gridagent.train.transport.splitting import Split
+from gridagent.wire.protection import SLOT, EscrowKey, RecoveryMode, SnapshotKey
 
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
 _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 50e6
 #: The agents that pass a snapshot on work about as much as the thread that stores it.
 _WORKERS = 2
+#: Until slots have their interval, the ranks meet again after so many steps.
+_SETTLING_STEPS = 8
 
 
 class FileFrames:
@@ -78,17 +78,18 @@ class FileFrames:
 class Snapshots:
     """A session's snapshots. A failed snapshot is reported, and training continues."""
 
-    def __init__(self, runtime: Runtime, meter: CostMeter) -> None:
+    def __init__(self, runtime: Runtime, meter: CostMeter, slots: Slots, overlap: Overlap) -> None:
         self.replication: wire.Replication | None = None
         self.last_error = ""  #: why the last snapshot was not stored as configured
         self.own_saves = OwnSaves()
+        self.slots = slots
+        self._overlap = overlap
+        overlap.waits.append(self._wait_for_own_copy)
         self._runtime, self._meter = runtime, meter
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
         self._agreement = SnapshotAgreement(runtime)
         self._facts: RankFacts | None = None  #: as of the last step
-        self._hooks = contextlib.ExitStack()
-        self._may_overlap: bool | None = None  #: None until the optimizers have our hooks
         self._host_copy: HostCopy[StateEntry] | None = None
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
@@ -129,6 +130,18 @@ class Snapshots:
         """Whether the job's protection has a budget."""
         return (replication := self.replication) is not None and replication.cadence.is_budgeted
 
+    @property
+    def is_resting(self) -> bool:
+        """Whether `step_ended` may be left out at this boundary, since it would do nothing."""
+        runtime, agreement = self._runtime, self._agreement
+        if self._facts is None or agreement.generation != runtime.generation:
+            return False
+        if not runtime.is_live:
+            return True
+        order = self.replication
+        only_meets = order is not None and order.cadence.goes_back and not self._meetings.failure
+        return only_meets and agreement.is_between_meetings
+
     def replicate(self, args: dict[str, Any]) -> Any:
         """Handle the command `replicate`. Raises `LinkError`."""
         request = msgspec.convert(args, wire.Replication)
@@ -149,6 +162,7 @@ class Snapshots:
         self._facts = facts
         if self._agreement.generation != runtime.generation:
             self._agreement = SnapshotAgreement(runtime)
+            self.slots.begin_generation()
         can_meet = not (facts.why_no_attempts or self._meetings.failure)
         needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
         takes_part = needs_meetings or self._agreement.has_begun
@@ -180,9 +194,11 @@ class Snapshots:
                 next_step = min(own.next_step, (runtime.step // every + 1) * every)
                 own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
                 own = self._with_wishes(own) if is_healthy else own
+                own = self._with_slots(own, replication.cadence)
         if (agreed := self._agreement.meet(own)) is None:
             return
         self._agreement.choice = choose_mode(wanted, replace(facts, accepted=agreed.modes))
+        self.slots.follow_agreement(agreed.slot_steps)
         if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
 
@@ -199,6 +215,21 @@ class Snapshots:
         soon = step + 1 if asks and not is_ready else self.own_saves.boundary_after_next(step)
         return replace(own, is_ready=is_ready, asks=asks, next_step=min(own.next_step, soon or own.next_step))
 
+    def _with_slots(self, own: Proposal, cadence: wire.Cadence) -> Proposal:
+        """Add the steps between slots, and the wish for the snapshot that they follow."""
+        slots = self.slots
+        steps = slots.wanted_steps(cadence.slot_share, self._meter.usual_step_s)
+        if not 0 < steps < cadence.memory_steps:
+            return own
+        own = replace(own, slot_steps=steps, asks=own.asks or bool(slots.steps and slots.asks_for_basis()))
+        if slots.is_settling:
+            return replace(own, next_step=min(own.next_step, self._runtime.step + _SETTLING_STEPS))
+        return own
+
+    def step_aborted(self) -> None:
+        """Make sure that a recovery finds only slots that it may use."""
+        self.slots.step_aborted()
+
     def _leave_meetings(self, why: str) -> None:
         """Abort the next step on all ranks, since they may be waiting for this one in a meeting.
 
@@ -212,6 +243,7 @@ class Snapshots:
         """Begin a snapshot. If it `is_agreed`, all ranks call this together."""
         runtime = self._runtime
         began_s = time.monotonic()
+        self.slots.suspend()
         self.own_saves.note_caught_up(began_s)
         self._meter.snapshot_began()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.generation, runtime.step)
@@ -251,9 +283,14 @@ class Snapshots:
             # Only now, since the next update would wait forever for a thread that has not started.
             self._host_copy = copy
             self._storing = storing
+            if self.slots.steps:
+                with self._pause:
+                    self.slots.take_basis(taken, entries, split, {})
 
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
+        self._runtime.written_files.look()
+        self._runtime.written_files.flush()
         if self.agreed_mode is RecoveryMode.SNAPSHOT:  # the steps have not looked
             state.variables.find_all_changes()
         else:
@@ -264,24 +301,17 @@ class Snapshots:
         self, entries: list[StateEntry], checksums_by_rank: list[list[int]]
     ) -> tuple[HostCopy[StateEntry], Split]:
         """Begin to copy the entries that no other rank stores."""
-        split = splitting.split(entries, self._runtime.rank, checksums_by_rank)
+        split = splitting.split(entries, self._runtime.rank, dict(enumerate(checksums_by_rank)))
         elsewhere = set(split.elsewhere)
         own = [entry for entry in entries if entry.name not in elsewhere]
         check_snapshot_fits(sum(entry.nbytes for entry in own), self._folder)
-        return HostCopy(own, on_host, "snapshots", overlaps=self._can_overlap()), split
-
-    def _can_overlap(self) -> bool:
-        """An engine, or a wrapper around the optimizer, may write its state before any hook is called."""
-        if self._may_overlap is None:
-            state = self._runtime.state
-            self._may_overlap = not (state.engines or wrapper_optimizer(state))
-            hook = self.guard.around(self.wait_for_host_copy)
-            for optimizer in state.optimizers.values() if self._may_overlap else ():
-                self._hooks.enter_context(optimizer.register_step_pre_hook(hook))
-        return self._may_overlap
+        return HostCopy(own, on_host, "snapshots", overlaps=self._overlap.is_possible()), split
 
     def wait_for_host_copy(self) -> None:
-        """Wait until no snapshot reads the live state any more."""
+        """Wait until no snapshot or slot reads the live state any more."""
+        self._overlap.wait()
+
+    def _wait_for_own_copy(self) -> None:
         if (copy := self._host_copy) is not None:
             with self._pause:
                 copy.is_done.wait()
@@ -300,9 +330,8 @@ class Snapshots:
             self._storing = None
 
     def close(self) -> None:
-        """Finish the last snapshot, and take our hooks off the optimizers."""
+        """Finish the last snapshot."""
         self.wait_for_copy()
-        self._hooks.close()
 
     def _make_room(self, taken: wire.Snapshot) -> None:
         with contextlib.suppress(LinkError):  # the agent also makes room afterwards
@@ -331,7 +360,7 @@ class Snapshots:
             self._runtime.agent.request("snapshot", wire.plain(taken), timeout_s)
         except Exception as error:  # memory is full, or the agent or the buddy is gone
             if isinstance(error, TornError):
-                self._may_overlap = False
+                self._overlap.rule_out()
             self._set_error(str(error))
             return
         self._stored_generation = taken.epoch
@@ -351,7 +380,11 @@ class Snapshots:
                 _buffered(raw, "rb") as file,
             ):
                 claim = MemoryClaim(os.fstat(raw.fileno()).st_size, "loading it")
-                head, entries = read(self._decrypting(file), wanted, claim)
+                if wanted.tier == SLOT:
+                    head, entries = slot_format.read(file, wanted, claim)
+                    _check_finite(entries)
+                else:
+                    head, entries = read(self._decrypting(file), wanted, claim)
             stored = unpack_shares(entries[SHARES].data if SHARES in entries else None)
             # A new process checks its shares once it has installed them.
             if self._runtime.is_owner and stored.keys() != self._runtime.state.shares.ended.keys():
@@ -437,23 +470,13 @@ def read(
         raise StateError(f"the file holds a different snapshot: {head.about[:80]!r}")
     if found != head.digests:
         raise StateError("its digests differ from those recorded when it was written")
-    if name := diverged_entry(entries.values()):
-        raise StateError(f"{name} holds NaN or infinity: choose an earlier step")
+    _check_finite(entries)
     return head, entries
 
 
-def diverged_entry(entries: Iterable[StateEntry]) -> str:
-    """Return the name of a parameter, or of its optimizer state, that is not finite; "" if all are."""
-    for entry in filter(partial.is_trained, entries):
-        if isinstance(entry.data, Tensor) and _diverged(entry.data):
-            return entry.name
-    return ""
-
-
-def _diverged(tensor: Tensor) -> bool:
-    """Return whether the tensor holds NaN or infinity. Minus infinity is allowed, because masks use it."""
-    tensor = computable(tensor)
-    return not (tensor < torch.inf if tensor.is_floating_point() else tensor.isfinite()).all()
+def _check_finite(entries: dict[str, StateEntry]) -> None:
+    if name := partial.diverged_entry(entries.values()):
+        raise StateError(f"{name} holds NaN or infinity: choose an earlier step")
 
 
 def _name(snapshot: wire.Snapshot, *, is_split: bool) -> str:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 from gridagent.train.rank.inventory import RankState
-from gridagent.train.replication.snapshots import diverged_entry
+from gridagent.train.transport.partial import diverged_entry
 
 #: A gradient scaler drops single steps by itself. After so many bad losses in a row, a look is worthwhile.
 _BAD_STEPS = 3

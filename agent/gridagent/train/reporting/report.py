@@ -199,6 +199,14 @@ class ModeWatch:
         self._last: ModeChoice | None = None
         self._printed: list[object] = []  #: the modes that the log has named, the newest last
         self._due_s = 0.0
+        self._has_named_slots = False
+
+    def name_slots(self, steps: int) -> None:
+        """Print the steps between the job's slots, once. 0: it has none yet."""
+        if steps and not self._has_named_slots:
+            self._has_named_slots = True
+            often = "every step" if steps == 1 else f"every {steps} steps"
+            print_notice(f"each rank keeps a slot in memory after {often}, and a kill goes back to that")
 
     def step_ended(self, choice: ModeChoice | None, *, speaks_for_job: bool) -> None:
         """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
@@ -288,6 +296,8 @@ def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
             must_go_back=attempts.must_go_back if attempts.is_aborted else "",
             mode=mode.value if mode else "",
             mode_reason=choice.reason if choice else "",
+            slot_steps=parts.snapshots.slots.working_steps,
+            why_no_slots=parts.snapshots.slots.why_not,
             goes_back=mode is RecoveryMode.SNAPSHOT,
             sends_once=mode in AGREED_MODES,
             aborted_step=attempts.probe.compared,

@@ -50,8 +50,9 @@ class StepReporter:
         """Note a step that has been counted, and report it if this process holds its rank."""
         runtime = self._runtime
         self.step_times_s.append(step_s)
-        with runtime.tracking:
-            self._note_first_steps(step_s)
+        if len(self.step_times_s) <= _LAYOUT_STEPS or not self._has_announced_size:
+            with runtime.tracking:
+                self._note_first_steps(step_s)
         if not runtime.is_owner:
             return
         with self._step_guard:
@@ -104,4 +105,4 @@ def as_number(value: Any) -> float | None:
     """Return a loss or a norm as a float. For a tensor on a GPU, this waits for its value."""
     if value is None or type(value) is float:
         return value
-    return float(device.on_host(value).detach()) if isinstance(value, torch.Tensor) else float(value)
+    return float(device.on_host(value).item() if isinstance(value, torch.Tensor) else value)

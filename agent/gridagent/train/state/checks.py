@@ -33,11 +33,11 @@ class StateChecks:
         with self.guard:
             self.fingerprinter = Fingerprinter(subject, data)
 
-    def take(self) -> bytes:
+    def take(self, *, only_followed: bool = False) -> bytes:
         """Return the encoded fingerprint of the present state; nothing if it cannot be taken."""
-        if self.fingerprinter is not None:
+        if (taker := self.fingerprinter) is not None:
             with self.guard:
-                return msgspec.msgpack.encode(self.fingerprinter.take())
+                return msgspec.msgpack.encode(taker.take_followed() if only_followed else taker.take())
         return b""
 
     def after_load(self, encoded: bytes) -> None:

@@ -11,7 +11,7 @@ import ctypes
 import dataclasses
 import sys
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from enum import Enum
 from typing import Any
 
@@ -28,6 +28,8 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 _NATIVE_TYPES = frozenset({type(None), bool, float, str, bytes})
+_KEY_TYPES = (str, int, float, tuple)
+_FEW_ITEMS = 16
 #: Converts a subclass's value to the plain type, even if the subclass overrides `str()` and the like.
 _SCALARS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (int, int.__int__),
@@ -54,6 +56,13 @@ SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
 
 class PackError(GridagentError):
     """A value of a type that is not moved between nodes; the message gives its path."""
+
+
+class Prepacked:
+    """A tree without tensors that is encoded once. Within another tree, it gives the same bytes as itself."""
+
+    def __init__(self, tree: Any) -> None:
+        self.encoded = msgspec.Raw(pack(tree, []))
 
 
 def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
@@ -129,25 +138,33 @@ _PARAMETER = _name(nn.Parameter)
 
 
 def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
+    kind = type(value)
+    if kind is dict:  # the commonest kinds come first, and take no slow `isinstance`
+        return ["d", _pairs(value, tensors, path)]
+    if kind is list or kind is tuple:
+        return ["l" if kind is list else "t", _items(value, tensors, path)]
     if _is_native(value):
         return value
-    kind = type(value)
     if kind is int:
         return ["i", str(value)]
+    if kind is Prepacked:
+        return value.encoded
     if isinstance(value, torch.Tensor):
         return _tensor_to_plain(value, tensors, path)
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):  # first: float64 is a float
         return _array_to_plain(value, path)
+    return _subclass_to_plain(value, tensors, path)
+
+
+def _subclass_to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
+    kind = type(value)
     if isinstance(value, list):
-        name = () if kind is list else (_name(kind),)
-        return ["l", _items(value, tensors, path), *name]
+        return ["l", _items(value, tensors, path), _name(kind)]
     if isinstance(value, tuple):
-        name = () if kind is tuple else (_name(kind),)
-        return ["t", _items(value, tensors, path), *name]
+        return ["t", _items(value, tensors, path), _name(kind)]
     if isinstance(value, Mapping):
-        name = () if kind is dict else (_name(kind),)
-        return ["d", _pairs(value, tensors, path), *name]
+        return ["d", _pairs(value, tensors, path), _name(kind)]
     for base, plain in _SCALARS:
         if isinstance(value, base):
             inside = value.value if isinstance(value, Enum) else plain(value)
@@ -158,11 +175,19 @@ def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
     )
 
 
-def _items(values: Iterable[Any], tensors: list[torch.Tensor], path: str) -> list[Any]:
+def _items(values: Sequence[Any], tensors: list[torch.Tensor], path: str) -> Sequence[Any]:
+    if len(values) > _FEW_ITEMS and type(values) in (list, tuple) and _are_native(values):
+        return values
     return [
         item if _is_native(item) else _to_plain(item, tensors, f"{path}[{at}]")
         for at, item in enumerate(values)
     ]
+
+
+def _are_native(values: Sequence[Any]) -> bool:
+    """Like `_is_native` of each, without a call for each: Python's random state has 625 numbers."""
+    kinds = set(map(type, values))
+    return kinds <= _NATIVE_TYPES or (kinds == {int} and _is_native(min(values)) and _is_native(max(values)))
 
 
 def _is_native(value: Any) -> bool:
@@ -172,10 +197,11 @@ def _is_native(value: Any) -> bool:
 def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str) -> list[Any]:
     pairs = []
     for key, item in value.items():
-        if not isinstance(key, str | int | float | bool | tuple):
+        if not isinstance(key, _KEY_TYPES):
             raise PackError(f"{path}: a key of type {type(key).__name__} cannot be moved; use strings")
-        plain_key = _to_plain(key, tensors, path)
-        pairs.append([plain_key, _to_plain(item, tensors, f"{path}.{key}")])
+        plain_key = key if type(key) is str else _to_plain(key, tensors, path)
+        is_native = type(item) in _NATIVE_TYPES or _is_native(item)
+        pairs.append([plain_key, item if is_native else _to_plain(item, tensors, f"{path}.{key}")])
     return pairs
 
 

@@ -4,6 +4,7 @@ Only this module defines which random states belong to a rank; `inventory.rng_en
 entries for a transfer.
 """
 
+import _random
 import ctypes
 import os
 import random
@@ -54,21 +55,22 @@ class Rng:
             tensors[DEVICE_RNG] = torch.get_device_module(own).get_rng_state(own)
         for name, generator in generators.items():
             tensors[f"rng/{name}"] = generator.get_state()
-        return cls(generators, tensors, random.getstate(), _numpy_state())
+        return cls(generators, tensors, _python_state(), _numpy_state())
 
     @classmethod
     def read_on_host(cls) -> "Rng":
         """Read those that a loader's worker has. It must not touch its rank's GPU."""
-        return cls({}, {"rng/torch": torch.get_rng_state()}, random.getstate(), _numpy_state())
+        return cls({}, {"rng/torch": torch.get_rng_state()}, _python_state(), _numpy_state())
 
     def same(self, other: "Rng") -> bool:
         """Return whether no random number was drawn between the two."""
-        return (
-            self.python == other.python
-            and self.tensors.keys() == other.tensors.keys()
-            and all(_bytes(value) == _bytes(other.tensors[name]) for name, value in self.tensors.items())
-            and (self.numpy is other.numpy or _plain(self.numpy) == _plain(other.numpy))
-        )
+        if self.tensors.keys() != other.tensors.keys():
+            return False
+        for name, value in self.tensors.items():
+            if _bytes(value) != _bytes(other.tensors[name]):
+                return False
+        is_python_same = self.python is other.python or self.python == other.python
+        return is_python_same and (self.numpy is other.numpy or _plain(self.numpy) == _plain(other.numpy))
 
     def put_back(self) -> None:
         """Restore every random state of the process."""
@@ -125,6 +127,28 @@ def _bytes(state: Tensor) -> bytes:
 
 def _seed() -> int:
     return int.from_bytes(os.urandom(7))
+
+
+_PYTHON: Any = getattr(random.getstate, "__self__", None)
+#: The part of that object which its base class in C has: the generator's words, and the position in them.
+_PYTHON_WORDS = (ctypes.c_char * (_random.Random.__basicsize__ - object.__basicsize__)).from_address(
+    id(_PYTHON) + object.__basicsize__
+)
+#: The last read: those bytes with the cached Gaussian, and the whole state.
+_python_seen: tuple[Any, tuple[Any, ...]] = (None, ())
+
+
+def _python_state() -> tuple[Any, ...]:
+    """Return the state of `random`. If it is unchanged, that saves making 625 numbers, and comparing them."""
+    global _python_seen
+    if type(_PYTHON) is not random.Random:
+        return random.getstate()
+    seen, key = _python_seen, (_PYTHON_WORDS.raw, vars(_PYTHON)["gauss_next"])
+    if seen[0] != key:
+        seen = key, random.getstate()
+        if _PYTHON_WORDS.raw == key[0]:  # else another thread has drawn meanwhile
+            _python_seen = seen
+    return seen[1]
 
 
 #: Cache of the last read: the raw bytes of numpy's generator -> its whole state.

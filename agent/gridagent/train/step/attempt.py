@@ -418,10 +418,9 @@ class Attempts:
             if not self._step.must_apply:
                 self._step.stage = Stage.REJECTED
                 raise StepAborted("this step was aborted and will be repeated")
-        trace.debug(
-            "%s: applying the step",
-            "another rank saw the vote pass" if self._step.must_apply else "the vote passed",
-        )
+            trace.debug("another rank saw the vote pass: applying the step")
+        elif self._strategy is self._voting_steps:
+            trace.debug("the vote passed: applying the step")
         self._strategy.update_begins(self._step)
         self._step.stage = Stage.UPDATING
 
@@ -558,6 +557,7 @@ class Attempts:
         self.buddy_exchange.collect()
         stall.wait_for_old_groups()
         self._judge_aborted_step(stall.cause)
+        self._snapshots.step_aborted()
         stall.announce()  # jobs posted from now on wait for the cleanup below
         if self._step.has_begun and self._window is not None and not self.must_go_back:
             self._rerun_guard.step_aborted(self._window)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from gridagent.train.collectives.failures import CollectiveError, FailureHandler
-from gridagent.train.common import trace
+from gridagent.train.common import device, trace
 from gridagent.train.common.costs import Stopwatch
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.passes import Passes
@@ -40,6 +40,8 @@ class SnapshotSchedule(Protocol):
     def agreed_mode(self) -> RecoveryMode: ...
 
     def before_update(self) -> None: ...
+
+    def step_aborted(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,9 +140,11 @@ class SnapshotSteps:
         Otherwise the script might save an update made from garbage.
         """
         parts = self._parts
-        parts.failures.grace_s = _NO_VOTE_GRACE_S
+        failures = parts.failures
+        failures.grace_s = _NO_VOTE_GRACE_S
         try:
-            parts.own_time.leave_out(parts.failures.confirm_device)
+            if device.current():
+                parts.own_time.leave_out(failures.confirm_device)
         except CollectiveError as error:
             return f"the gradients of step {parts.runtime.step}: {error}"
         return ""

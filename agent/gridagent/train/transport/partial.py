@@ -5,6 +5,7 @@ beside the live objects, so an interrupted one corrupts nothing.
 """
 
 import hashlib
+import math
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -16,6 +17,7 @@ from gridagent.train.common import device
 from gridagent.train.rank.inventory import RankState, StateEntry, category_digests, entry_bytes
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.tensors import computable
 from gridagent.train.transport import frames
 from gridagent.train.transport.frames import Frames
 from gridagent.train.transport.interface import Transport
@@ -206,6 +208,29 @@ def check_fit(received: Mapping[str, StateEntry], live: Mapping[str, StateEntry]
     ]
     if found:
         raise TransferError(found)
+
+
+def check_model(received: Mapping[str, StateEntry], live: Mapping[str, StateEntry]) -> None:
+    """Like `check_fit`, but also refuse a parameter that this process lacks."""
+    check_fit(received, live)
+    if added := [name for name, one in received.items() if one.category == "parameters" and name not in live]:
+        raise TransferError([f"the saved state contains {added[0]}, but this script has no such parameter"])
+
+
+def diverged_entry(entries: Iterable[StateEntry]) -> str:
+    """Return the name of a parameter, or of its optimizer state, that is not finite; "" if all are."""
+    for entry in filter(is_trained, entries):
+        if isinstance(entry.data, Tensor) and _diverged(entry.data):
+            return entry.name
+    return ""
+
+
+def _diverged(tensor: Tensor) -> bool:
+    """Return whether the tensor holds NaN or infinity. Minus infinity is allowed, because masks use it."""
+    tensor = computable(tensor)
+    if not tensor.is_floating_point():
+        return not tensor.isfinite().all()
+    return bool(tensor.numel()) and not tensor.max() < math.inf  # the maximum of a NaN is NaN
 
 
 def copy_into_live(

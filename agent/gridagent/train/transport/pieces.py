@@ -42,13 +42,16 @@ class ManifestEntry(msgspec.Struct, frozen=True, array_like=True):
 def manifest_of(entries: Iterable[StateEntry]) -> list[ManifestEntry]:
     """Return the announcement of these entries."""
     return [
-        ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes, is_on_device(e.data)) for e in entries
+        ManifestEntry(e.name, e.category, "packed", (len(e.data),), len(e.data))
+        if type(e.data) is bytes
+        else ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes, is_on_device(e.data))
+        for e in entries
     ]
 
 
 def is_on_device(data: Tensor | bytes) -> bool:
     """Return whether the data is a tensor on an accelerator."""
-    return isinstance(data, Tensor) and data.device.type != "cpu"
+    return isinstance(data, Tensor) and not data.is_cpu
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,8 @@ from gridagent.train.variables.scopes import Scope
 #: Of a larger container no copy is kept, so that a change is found only in its samples.
 _COPIED_ITEMS_MAX = 200_000
 _GONE = object()
+#: A record holds any value of these types itself.
+_AS_THEY_ARE = frozenset((float, bool, type(None)))
 _version = attrgetter("_version")
 _layout = attrgetter("shape", "dtype")
 encode = msgspec.msgpack.Encoder(enc_hook=arrays.to_bytes).encode
@@ -85,6 +87,7 @@ class Baseline:
         self.index.taken = set(self.nodes)
         self.found_hidden: list[str] = []  #: all arrays with hidden writes so far
         self.found_late: list[str] = []  #: hidden writes that were noted after the last step's end
+        self.misses = 0  #: counts the changes that scans had missed
         self._too_large: set[str] = set()
         self._start: tuple[str, bytes] | None = None
         self._sort(())
@@ -234,6 +237,23 @@ class Baseline:
             node.has_changed, self._hot[node] = True, None
             self.found_late.append(node.name)
             self.found_hidden.append(node.name)
+            self.misses += 1
+
+    def unchanged_arrays(self) -> list[Any]:
+        """Return the arrays that do not travel, since they count as unchanged."""
+        return [
+            node.value
+            for node in self.nodes.values()
+            if node.kind is kinds.ARRAY and node.content and not node.has_changed and node not in self._hot
+        ]
+
+    def check_containers(self) -> None:
+        """Find the changes in long lists and large containers, which a scan only samples."""
+        self.misses += self._chunks.check()
+        for node in self.nodes.values():
+            if node.sample is not None and node.items is not None and not node.has_changed:
+                node.has_changed = not _identical(kinds.copy_items(node.value), node.items)
+                self.misses += node.has_changed
 
     def _unnoticed(self, kind: type = object) -> list[tuple[Node, str]]:
         """Return the arrays that count as unchanged and are not, each with its present digest."""
@@ -249,13 +269,12 @@ class Baseline:
         self.note_hidden_writes()
         if not self._is_registered_as_noted():
             self._note_registered()
-        self._chunks.check()
+        self.check_containers()
         self._too_large.clear()
-        for node in self.nodes.values():
-            if node.sample is not None and node.items is not None and not node.has_changed:
-                node.has_changed = not _identical(kinds.copy_items(node.value), node.items)
         snapshot = self.capture(encoding.WHOLE, self.nodes.values())
-        self._hot.update(dict.fromkeys(self._changed_nodes(snapshot)))
+        changed = self._changed_nodes(snapshot)
+        self.misses += any(node not in self._hot for node in changed)
+        self._hot.update(dict.fromkeys(changed))
         return snapshot
 
     def tidy_up(self, snapshot: Snapshot) -> None:
@@ -302,16 +321,19 @@ class Baseline:
         def walk(name: str, encode: Any, *args: Any) -> Any:
             if limits is not encoding.EACH_STEP or name not in self._too_large:
                 encoder.begin_at(node.value)
-                with contextlib.suppress(TooLarge):
+                try:
                     return encoder.walk(encode, *args)
-                self._too_large.add(name)
+                except TooLarge:
+                    self._too_large.add(name)
             each_step = " in every step" if limits is encoding.EACH_STEP else ""
             return (STUCK, f"it is too large to be sent{each_step}")
 
         value, before, name = node.value, node.attributes, node.name
         now = node.kind.attributes(value, self._around)
         attributes = {
-            key: walk(encoding.part_name(name, key), encoder.attribute, name, key, item)
+            key: item
+            if type(item) in _AS_THEY_ARE
+            else walk(encoding.part_name(name, key), encoder.attribute, name, key, item)
             for key, item in now.items()
             if before.get(key, _GONE) is not item
         }

@@ -70,11 +70,14 @@ class Chunks:
             at: cached for at, cached in self._lists.items() if cached.idle_walks < _IDLE_WALKS_MAX
         }
 
-    def check(self) -> None:
-        """Encode all chunks again, to find entries that were changed in place."""
+    def check(self) -> bool:
+        """Encode all chunks again, and return whether entries were changed in place."""
+        is_edited = False
         for address, cached in self._lists.items():
             if any(blob and blob != _encode(chunk, flat_only=False) for blob, chunk in cached.blobs.values()):
                 self._lists[address] = _List(cached.container, is_edited=True)
+                is_edited = True
+        return is_edited
 
 
 def _begins_with(items: list[Any], first: list[Any]) -> bool:

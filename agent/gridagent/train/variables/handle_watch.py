@@ -66,12 +66,14 @@ class HandleWatch(Scope):
         if id(handle) not in self._unchanged and (reading := _read(handle)) is not None:
             self._unchanged[id(handle)] = name, handle, reading
 
-    def look(self) -> None:
-        """Read the handles again."""
+    def look(self) -> bool:
+        """Read the handles again, and return whether another one has changed."""
+        count = len(self._unchanged)
         for address, (name, handle, first) in list(self._unchanged.items()):
             if (now := _read(handle)) is not None and now != first:
                 self._changes[name] = HiddenChange(handle, is_place=now.is_place)
                 del self._unchanged[address]
+        return len(self._unchanged) < count
 
     def read(self) -> dict[str, Any]:
         return dict(self._changes)

@@ -5,7 +5,7 @@ import inspect
 import itertools
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from types import CodeType, FrameType
 from typing import Any
@@ -81,6 +81,7 @@ class Stack:
         self.packages: set[str] = set()  #: installed, but they have the training loop
         self.dead: dict[int, frozenset[str]] = {}  #: by the id of a running module's globals
         self._frames: dict[str, Frame] = {}
+        self._libraries: dict[int, dict[str, Any]] = {}  #: the globals of other modules, by id
 
     def is_script(self, namespace: Mapping[str, Any]) -> bool:
         return is_script(namespace) or package_of(namespace.get("__name__")) in self.packages
@@ -89,11 +90,12 @@ class Stack:
         """Count the package that has called gridagent as the script, even if it is installed."""
         callers = (package_of(frame.f_globals.get("__name__")) for frame in _callers())
         self.packages.add(next(name for name in callers if name != "gridagent"))
+        self._libraries = {}
 
     def enter(self) -> dict[str, Any]:
         """Return the frames and their modules. Call `leave` afterwards: a frame holds a step's tensors."""
         found: dict[str, Any] = {}
-        for frame in reversed([frame for frame in _callers() if self.is_script(frame.f_globals)]):
+        for frame in reversed(self._script_frames()):
             code, module = frame.f_code, str(frame.f_globals.get("__name__"))
             if not code.co_flags & inspect.CO_OPTIMIZED:
                 self.dead[id(frame.f_globals)] = position_in(code, frame.f_lasti).dead
@@ -103,6 +105,18 @@ class Stack:
             found[name] = scope = self._frames.setdefault(name, Frame())
             scope.frame = frame
             found.setdefault(module, frame.f_globals)
+        return found
+
+    def _script_frames(self) -> list[FrameType]:
+        """Each slot walks the stack, most of which is a library's. So each module is judged only once."""
+        found = []
+        for frame in _callers():
+            namespace = frame.f_globals
+            if self._libraries.get(id(namespace)) is not namespace:
+                if self.is_script(namespace):
+                    found.append(frame)
+                else:
+                    self._libraries[id(namespace)] = namespace
         return found
 
     def library_loops(self) -> list[str]:
@@ -126,14 +140,16 @@ class Stack:
             scope.frame = None
 
 
-def _callers() -> Iterator[FrameType]:
-    """Yield the frames up to the script's first: a rank and a spare are launched differently."""
-    frame: FrameType | None = sys._getframe(1)
+def _callers() -> list[FrameType]:
+    """Return the frames up to the script's first: a rank and a spare are launched differently."""
+    found = []
+    frame = sys._getframe(1).f_back  # the caller's own would hold this list, and never be freed
     while frame is not None:
-        yield frame
+        found.append(frame)
         if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
-            return
+            break
         frame = frame.f_back
+    return found
 
 
 class WorkingDirectory(Scope):

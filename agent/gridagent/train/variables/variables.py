@@ -217,6 +217,21 @@ class Variables:
         self._walk(read)
         return found
 
+    @property
+    def misses(self) -> int:
+        """A number that rises when a closer look finds a change that the last `capture` has missed."""
+        return self._baseline.misses if self._baseline else 0
+
+    def look_for_misses(self) -> None:
+        """Bring `misses` up to date. Unlike `look_closely`, it may be called in the middle of a step."""
+        with self._entered() as baseline:
+            baseline.misses += len(baseline.hidden_writes()) + self._around.handle_watch.look()
+            baseline.check_containers()
+
+    def unchanged_arrays(self) -> list[Any]:
+        """Return the tensors and NumPy arrays that `capture` leaves out, since they count as unchanged."""
+        return self._baseline.unchanged_arrays() if self._baseline else []
+
     def look_closely(self) -> None:
         """Find the changes that are too costly to look for in every step, and what is `stuck`."""
         began_s = time.monotonic()
@@ -239,7 +254,7 @@ class Variables:
 
     def _find_changes(self, baseline: Baseline) -> Snapshot:
         self._around.registered = self._registered()
-        self._around.handle_watch.look()
+        baseline.misses += self._around.handle_watch.look()
         return baseline.look_closely()
 
     def _walk(self, walk: Callable[[Baseline], Snapshot]) -> Snapshot:

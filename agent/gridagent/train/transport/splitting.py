@@ -6,7 +6,7 @@ only if the checksums at that very boundary are equal.
 
 import hashlib
 import heapq
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from gridagent.node.checkpoint import keys
-from gridagent.train.rank.inventory import StateEntry, StateError, inventory_digest
+from gridagent.train.rank.inventory import StateEntry, StateError, entry_bytes, inventory_digest
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.packing import memory_of
 from gridagent.train.transport import partial
@@ -26,6 +26,8 @@ from gridagent.train.transport.partial import Head
 CATEGORIES = ("parameters", "optimizer")
 #: In a recovery each of them talks to all others. More would save little, since tensors are not cut.
 SHARERS_MAX = 16
+#: So many small parameters are in the slots of all ranks that share them.
+_WITNESSES, _WITNESS_BYTES_MAX = 4, 64 << 10
 _TAG = 0x67726971
 
 
@@ -48,12 +50,12 @@ def checksums(entries: Sequence[StateEntry]) -> list[int]:
     return found
 
 
-def split(entries: Sequence[StateEntry], rank: int, checksums_by_rank: Sequence[Sequence[int]]) -> Split:
+def split(entries: Sequence[StateEntry], rank: int, checksums_by_rank: Mapping[int, Sequence[int]]) -> Split:
     """Decide which entries this rank leaves to others. All ranks come to the same result."""
     found = Split()
     for at, category in enumerate(CATEGORIES if checksums_by_rank else ()):
         own = checksums_by_rank[rank][at]
-        equal = [other for other, theirs in enumerate(checksums_by_rank) if theirs[at] == own]
+        equal = [other for other, theirs in sorted(checksums_by_rank.items()) if theirs[at] == own]
         first = equal.index(rank) // SHARERS_MAX * SHARERS_MAX
         sharers, trained = equal[first : first + SHARERS_MAX], _trained(entries, category)
         if len(sharers) < 2 or not trained:
@@ -66,6 +68,20 @@ def split(entries: Sequence[StateEntry], rank: int, checksums_by_rank: Sequence[
             if holder != rank:
                 found.elsewhere.append(entry.name)
     return found
+
+
+def with_witnesses(shared: Split, entries: Sequence[StateEntry], frozen: Collection[str]) -> Split:
+    """Return the split for the slots after a snapshot: some parameters stay on every rank.
+
+    No checksum shows that the replicas are still equal at a slot. `put_together` compares these instead.
+    """
+    trained = [
+        entry for entry in _trained(entries, "parameters") if entry.name not in frozen and entry.nbytes
+    ]
+    most_bytes = max(_WITNESS_BYTES_MAX, min((entry.nbytes for entry in trained), default=0))
+    small = [entry.name for entry in trained if entry.nbytes <= most_bytes]
+    witnesses = small[:: -(-len(small) // _WITNESSES) or 1]
+    return Split(shared.sharers, [name for name in shared.elsewhere if name not in witnesses])
 
 
 def put_together(
@@ -85,6 +101,7 @@ def put_together(
         raise StateError("a split snapshot needs the same release of gridagent on all nodes")
     key = hashlib.sha256(b"split snapshot" + secret).digest()
     rank, whole = world.rank(), dict(own)
+    differing: list[str] = []
     with ThreadPoolExecutor(1, "gridagent-split") as sender:
         for category, sharers in sorted(head.sharers.items()):
             entries, place = _trained(list(own.values()), category), sharers.index(rank)
@@ -93,8 +110,13 @@ def put_together(
                 outgoing = _Messages(world, to, key, f"{category} from {rank} to {to}", timeout_s)
                 incoming = _Messages(world, source, key, f"{category} from {source} to {rank}", timeout_s)
                 sent = sender.submit(partial.send, outgoing, Head("part", head.step), entries)
-                whole |= partial.receive_entries(incoming, partial.receive(incoming))
+                received = partial.receive_entries(incoming, partial.receive(incoming))
                 sent.result()
+                both = sorted(received.keys() & own.keys())
+                differing += [name for name in both if entry_bytes(received[name]) != entry_bytes(own[name])]
+                whole |= received
+    if differing:
+        raise StateError(f"at step {head.step}, the replicas differed in {differing[0]}")
     if missing := set(head.kept) - whole.keys():
         raise StateError(f"no rank's snapshot of step {head.step} has {min(missing)}")
     return whole

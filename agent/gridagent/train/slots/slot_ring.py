@@ -1,0 +1,233 @@
+"""Write a rank's state into the next of its slots."""
+
+import contextlib
+import mmap
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from io import FileIO
+from operator import attrgetter
+
+import torch
+from torch import Tensor
+
+from gridagent import wire
+from gridagent.common.host.memory import STEP_BYTES, MemoryClaim
+from gridagent.common.local.slot_memory import HEADER_BYTES, SLOT_COUNT, Header, Slot
+from gridagent.train.common import device
+from gridagent.train.rank.inventory import StateEntry
+from gridagent.train.slots import slot_format
+from gridagent.train.slots.slot_format import Common, Record
+from gridagent.train.transport import partial
+from gridagent.train.transport.splitting import Split
+
+#: A record may grow by this factor and by so many bytes, as it does with a history of losses.
+_RECORD_GROWTH, _RECORD_SLACK_BYTES = 1.25, 1 << 20
+#: Less is copied sooner than another thread would have woken.
+_BESIDE_BYTES_MIN = 1 << 20
+_version = attrgetter("_version")
+
+
+class SlotLayout:
+    """Which of a rank's tensors go where. It keeps none of them. Pure.
+
+    Args:
+        first: Names the series and the rank.
+        residents: The entries of `QuickInventory.names`.
+        others: All other entries, as a measure of their size.
+        split: What other ranks store.
+        frozen: The names of the parameters that do not change.
+        facts: See `Common`.
+    """
+
+    def __init__(
+        self,
+        first: wire.Snapshot,
+        residents: Sequence[StateEntry],
+        others: Sequence[StateEntry],
+        split: Split,
+        frozen: Collection[str],
+        facts: dict[str, str],
+    ) -> None:
+        elsewhere = set(split.elsewhere)
+        own = [at for at, entry in enumerate(residents) if entry.name not in elsewhere]
+        # These three hold indices of residents.
+        self.frozen = [at for at in own if residents[at].name in frozen]
+        #: Only an optimizer's step writes them. A script may write all else at any time.
+        self.moments = [at for at in own if _is_moment(residents[at])]
+        self.at_boundary = sorted(set(own).difference(self.frozen, self.moments))
+        frozen_places, self.frozen_bytes = slot_format.place(residents[at] for at in self.frozen)
+        changing = (residents[at] for at in (*self.at_boundary, *self.moments))
+        places, self.residents_bytes = slot_format.place(changing)
+        self.moments_bytes = sum(residents[at].nbytes for at in self.moments)
+        self.common = Common(
+            series=first.series,
+            rank=first.rank,
+            frozen=frozen_places,
+            residents=places,
+            elsewhere=split.elsewhere,
+            sharers=split.sharers,
+            facts=facts,
+        )
+        self.common_bytes = slot_format.aligned(self.frozen_bytes + slot_format.described_bytes(self.common))
+        record_bytes = int(_RECORD_GROWTH * slot_format.place(others)[1]) + _RECORD_SLACK_BYTES
+        self.slot_bytes = self.residents_bytes + slot_format.aligned(record_bytes)
+
+    @property
+    def size_bytes(self) -> int:
+        """Of the whole memory."""
+        return self.start_bytes(SLOT_COUNT)
+
+    def can_stand_for(self, other: "SlotLayout") -> bool:
+        """Return whether both put each tensor into the same place, and this one has room for the record."""
+        is_alike = (self.common, self.at_boundary, self.moments) == (
+            other.common,
+            other.at_boundary,
+            other.moments,
+        )
+        return is_alike and self.slot_bytes >= other.slot_bytes - _RECORD_SLACK_BYTES // 2
+
+    def start_bytes(self, index: int) -> int:
+        """Return where a slot begins."""
+        return HEADER_BYTES + self.common_bytes + index * self.slot_bytes
+
+
+def _is_moment(entry: StateEntry) -> bool:
+    return entry.category == "optimizer" and partial.is_trained(entry)
+
+
+class SlotRing:
+    """The mapped memory. Create it in any thread, since that takes a while; use it in the training thread.
+
+    Raises `OSError` if the memory does not fit.
+    """
+
+    def __init__(self, layout: SlotLayout, file: FileIO) -> None:
+        self.layout = layout
+        self.is_filled = False  #: the common part is written
+        self.trouble: Exception | None = None  #: of a copy beside a step
+        self.copy_s = 0.0  #: the processor time of the last such copy
+        self._map = mmap.mmap(file.fileno(), layout.size_bytes)
+        try:
+            _allocate(file, layout.size_bytes)
+        except OSError:
+            self._map.madvise(mmap.MADV_REMOVE)
+            raise
+        memory = memoryview(self._map)
+        self.header = Header(memory)
+        self._common = memory[HEADER_BYTES : layout.start_bytes(0)]
+        self._slots = [
+            memory[layout.start_bytes(at) : layout.start_bytes(at + 1)] for at in range(SLOT_COUNT)
+        ]
+        self._places = [
+            [slot_format.tensor_at(slot, placed) for placed in layout.common.residents]
+            for slot in self._slots
+        ]
+        self._next = 0
+        self._copies: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._is_idle = threading.Event()
+        self._is_idle.set()
+        threading.Thread(target=self._run_copies, name="gridagent-slots", daemon=True).start()
+
+    def fill_common(self, residents: Sequence[Tensor]) -> None:
+        """Write what all slots share."""
+        layout = self.layout
+        places = [slot_format.tensor_at(self._common, placed) for placed in layout.common.frozen]
+        _copy(places, [residents[at] for at in layout.frozen])
+        self.header.common_bytes = slot_format.finish(self._common, layout.common, layout.frozen_bytes)
+        self.is_filled = True
+
+    def write(
+        self,
+        generation: int,
+        step: int,
+        residents: Sequence[Tensor],
+        others: Sequence[StateEntry],
+        *,
+        overlaps: bool,
+        is_sound: Callable[[], bool],
+    ) -> None:
+        """Overwrite the oldest slot. Raises `NoRoom`.
+
+        Args:
+            generation: The job's.
+            step: The steps that are done.
+            residents: From `QuickInventory.read`, as are `others`.
+            others: See there.
+            overlaps: The moments may be copied beside the next step. Call `wait` before its update.
+            is_sound: Asked after the copy: whether the work behind this state is known to have succeeded.
+        """
+        self.wait()
+        layout, index = self.layout, self._next
+        part, places = self._slots[index], self._places[index]
+        self.header.clear(index)
+        placed, end_bytes = slot_format.write_entries(part, others, layout.residents_bytes)
+        size_bytes = slot_format.finish(part, Record(generation, step, time.time(), placed), end_bytes)
+        slot = Slot(step, generation, layout.start_bytes(index), size_bytes)
+        count = len(layout.at_boundary)
+        _copy(places[:count], list(map(residents.__getitem__, layout.at_boundary)))
+        moments = list(map(residents.__getitem__, layout.moments))
+        versions = list(map(_version, moments))
+        boundary = device.record_event()
+        self._next = (index + 1) % SLOT_COUNT
+
+        def copy_moments() -> None:
+            with device.after(boundary, "slots"):
+                _copy(places[count:], moments)
+            if list(map(_version, moments)) == versions and is_sound():
+                self.header.commit(index, slot)
+
+        if overlaps and layout.moments_bytes >= _BESIDE_BYTES_MIN:
+            self._is_idle.clear()
+            self._copies.put(copy_moments)
+        else:
+            copy_moments()
+
+    @property
+    def is_copying(self) -> bool:
+        return not self._is_idle.is_set()
+
+    def wait(self) -> None:
+        """Wait until no copy reads the rank's tensors any more."""
+        self._is_idle.wait()
+
+    def clear(self) -> None:
+        """Mark all slots as empty."""
+        self.wait()
+        for index in range(SLOT_COUNT):
+            self.header.clear(index)
+
+    def close(self) -> None:
+        """Free the memory, although the agent and forked loader workers may still have it open."""
+        self.clear()
+        self._copies.put(None)
+        with contextlib.suppress(OSError):
+            self._map.madvise(mmap.MADV_REMOVE)
+
+    def _run_copies(self) -> None:
+        while copy := self._copies.get():
+            began_s = time.thread_time()
+            try:
+                copy()
+            except Exception as error:
+                self.trouble = error
+            del copy  # it holds the rank's tensors
+            self.copy_s = time.thread_time() - began_s
+            self._is_idle.set()
+
+
+def _allocate(file: FileIO, size_bytes: int) -> None:
+    """Take the pages now. If a step touched one that is not to be had, the kernel would kill the rank."""
+    claim = MemoryClaim(size_bytes, "the slots", is_optional=True)
+    for start_bytes in range(0, size_bytes, STEP_BYTES):
+        count_bytes = min(STEP_BYTES, size_bytes - start_bytes)
+        os.posix_fallocate(file.fileno(), start_bytes, count_bytes)
+        claim.filled(count_bytes)
+
+
+def _copy(places: list[Tensor], tensors: list[Tensor]) -> None:
+    if places:
+        with torch.inference_mode():
+            torch._foreach_copy_(places, tensors)
