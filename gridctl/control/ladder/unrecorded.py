@@ -29,6 +29,8 @@ def note_restart(state: JournalState, launch: Launch) -> bool:
     started = [runner for runner in launch.holders.values() if runner.of.attempt == launch.attempt]
     if has_stall or job in state.recoveries.open or not any(map(has_trained_since_start, started)):
         return False
+    if any(runner.of.suspended for runner in started):
+        return False
     fault = ladder.Fault(
         kind="interrupted",
         text=CAUSE,
