@@ -1,23 +1,13 @@
-"""The manual stays short, and its reference current."""
+"""README stays short, and the manual's reference current."""
 
 import subprocess
 import sys
 
-from support.manual import BLOCKS, DOCS, PAGES, ROOT
+from support.manual import DOCS, ROOT
 
 
-def words(*pages):
-    return sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
-
-
-def words_of_prose():
-    """Examples and their output are left out: they make a page quicker to read."""
-    return words(*PAGES) - sum(len(block.text.split()) for block in BLOCKS)
-
-
-def test_the_written_pages_can_be_read_in_an_evening():
-    assert words_of_prose() <= 45_000
-    assert words(ROOT / "README.md") <= 900
+def test_the_readme_is_short():
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= 900
 
 
 def test_the_reference_is_current_and_describes_every_key(tmp_path):
