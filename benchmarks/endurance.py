@@ -56,10 +56,7 @@ def with_overhead(overhead: str) -> str:
 
 def follows_budget(fleet: NightFleet) -> bool:
     """Each generation begins as if it had no budget."""
-    job = fleet.job()
-    if job.replication and job.replication.cadence.goes_back:
-        return all(rank.protection.goes_back for rank in job.ranks)
-    return all(rank.protection.sends_once for rank in job.ranks)
+    return all(rank.protection.goes_back for rank in fleet.job().ranks)
 
 
 def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list[str], overhead: str) -> bool:

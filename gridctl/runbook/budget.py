@@ -9,9 +9,6 @@ from gridctl.model.fleet import ACTIVE_STATES, Job
 from gridctl.model.recovery.budget import RESTART_FROM_SLOTS, KillLoss, Overhead
 from gridctl.model.recovery.protection import Interval, Wanted
 
-#: Steps stay repeatable while that takes at most the first share of the budget. Once they are not, it takes
-#: the second to make them so again, so that noise does not switch a job back and forth.
-_KEEP_UNDO_SHARE, _RESUME_UNDO_SHARE = 0.5, 0.35
 #: The rest is for what a rank cannot measure: its agent, and the caches that our code has displaced.
 _MEASURED_SHARE = 0.9
 #: Snapshots and checkpoints get at least this share of the budget, however much the steps take.
@@ -29,7 +26,6 @@ _REPORT_S = 0.25
 _PRECEDENCE = (
     RecoveryMode.QUORUM,
     RecoveryMode.SNAPSHOT,
-    RecoveryMode.REPLICA_ELSE_SNAPSHOT,
     RecoveryMode.REPLICA,
     RecoveryMode.RESTART,
 )
@@ -69,17 +65,10 @@ def snapshot_costs_s(job: Job) -> tuple[float, float]:
     )
 
 
-def should_go_back(job: Job, budget: float, *, replica_is_disproved: bool) -> bool:
-    """Return whether the job should stop keeping its steps repeatable, and recover from snapshots alone."""
+def should_go_back(job: Job, budget: float) -> bool:
+    """Return whether the job should do without votes, and recover from slots and snapshots."""
     went_back = bool(job.replication and job.replication.cadence.goes_back)
-    if not job.attempts:
-        return went_back
-    if replica_is_disproved or is_sharded(job):  # a kill takes it back to a snapshot anyway
-        return True
-    undo_s = _least([costs.undo_s for costs in _costs(job)])
-    if not undo_s:
-        return went_back
-    return undo_s / step_s(job) > budget * (_RESUME_UNDO_SHARE if went_back else _KEEP_UNDO_SHARE)
+    return bool(budget) and (job.attempts or went_back)
 
 
 def slot_share(job: Job, budget: float) -> float:
@@ -101,8 +90,7 @@ def _slots_take(job: Job) -> float:
 
 def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
     """Return the share of the training time that snapshots may take, and checkpoints again."""
-    undo_s = 0.0 if goes_back else _least([costs.undo_s for costs in _costs(job)])
-    left = _MEASURED_SHARE * budget - (undo_s + _guards_s(job)) / step_s(job) - _slots_take(job)
+    left = _MEASURED_SHARE * budget - _guards_s(job) / step_s(job) - _slots_take(job)
     least = _SAVING_SHARE_MIN_GOING_BACK if goes_back else _SAVING_SHARE_MIN
     return max(left, least * budget) / 2
 
@@ -133,8 +121,7 @@ def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhe
     if job.replication:
         snapshots = snapshot_costs_s(job)[0] / (job.replication.cadence.memory_steps * each_s)
     obstacle = _why_votes_stay(job, snapshots_wanted)
-    has_votes = job_mode(job).has_votes
-    is_leaving = bool(budget) and should_go_back(job, budget, replica_is_disproved=False)
+    has_votes = job_mode(job) is RecoveryMode.REPLICA
     return Overhead(
         steps=in_step_s / each_s,
         slots=_slots_take(job),
@@ -142,7 +129,7 @@ def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhe
         checkpoints=_checkpoint_share(job),
         budget=budget,
         obstacle=obstacle if has_votes else f"its steps take only {units.duration(each_s)}",
-        is_settling=has_votes and is_leaving and not obstacle,
+        is_settling=has_votes and should_go_back(job, budget) and not obstacle,
     )
 
 
@@ -163,8 +150,8 @@ def kill_loss(job: Job) -> KillLoss | None:
         return KillLoss(source=RESTART_FROM_SLOTS, steps=slots, time_s=slots * step_s(job))
     if mode in (RecoveryMode.RESTART, RecoveryMode.QUORUM):
         return None
-    if mode.has_votes and not is_sharded(job):
-        return KillLoss(source="replica", update_goes_back=mode is RecoveryMode.REPLICA_ELSE_SNAPSHOT)
+    if mode is RecoveryMode.REPLICA and not is_sharded(job):
+        return KillLoss(source="replica")
     if job.replication is None or not (each_s := step_s(job)):
         return None
     steps = job.replication.cadence.memory_steps

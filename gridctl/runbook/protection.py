@@ -156,9 +156,7 @@ def period_s(job: Job, what: str) -> float:
     return max((every.time_s or every.steps * step_s(job) for every in intervals), default=0.0)
 
 
-def change(
-    job: Job, what: str, wanted: Wanted, measures: Measures | None, *, replica_is_disproved: bool = False
-) -> Request | None:
+def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Request | None:
     """Return the request that gives a training job what is wanted; None if it has that.
 
     `measures` are needed for `ADVISED` only. Raises `Refused` if the advice does not fit into memory or time.
@@ -173,19 +171,19 @@ def change(
     if isinstance(wanted.value, Cadence | Schedule):
         setting = wanted.value
     elif what == SNAPSHOTS:
-        setting = _cadence(job, wanted, measures, replica_is_disproved)
+        setting = _cadence(job, wanted, measures)
     else:
         setting = _schedule(job, wanted, measures)
     now = next(iter(settings)) if len(settings) == 1 else None
     return None if now and _is_good_enough(now, setting, wanted) else _request(job, setting)
 
 
-def _cadence(job: Job, wanted: Wanted, measures: Measures | None, replica_is_disproved: bool) -> Cadence:
-    goes_back = bool(wanted.budget) and budget.should_go_back(
-        job, wanted.budget, replica_is_disproved=replica_is_disproved
-    )
+def _cadence(job: Job, wanted: Wanted, measures: Measures | None) -> Cadence:
+    goes_back = budget.should_go_back(job, wanted.budget)
+    slot_share = budget.slot_share(job, wanted.budget) if goes_back else 0.0
     if isinstance(every := wanted.value, Interval):
-        return Cadence(every.steps or math.ceil(every.time_s / step_s(job)), goes_back=goes_back)
+        steps = every.steps or math.ceil(every.time_s / step_s(job))
+        return Cadence(steps, goes_back=goes_back, slot_share=slot_share)
     assert measures is not None
     is_new = in_force(job, SNAPSHOTS) == {None}
     if wanted.budget:
@@ -199,7 +197,7 @@ def _cadence(job: Job, wanted: Wanted, measures: Measures | None, replica_is_dis
         math.ceil(every_s / step_s(job)),
         overlaps=bool(wanted.budget),
         goes_back=goes_back,
-        slot_share=budget.slot_share(job, wanted.budget) if goes_back else 0.0,
+        slot_share=slot_share,
     )
     if is_new:
         left_bytes = max(0.0, measures.allowed_bytes - _checkpoints_bytes(job, measures))

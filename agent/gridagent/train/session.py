@@ -634,8 +634,8 @@ class Session:
 
     def _measure_and_take_snapshot(self) -> None:
         with self._reporting:
-            has_votes = self.attempts.mode.has_votes
-            self._meter.step_ended(can_be_undone=has_votes, obstacle=self._why_votes_are_needed)
+            has_votes = self.attempts.mode is RecoveryMode.REPLICA
+            self._meter.step_ended(has_votes=has_votes, obstacle=self._why_votes_are_needed)
         is_healthy = self._losses.bad_loss is None
         is_resting = self.snapshots.is_resting
         with self.snapshots.guard:
@@ -656,7 +656,6 @@ class Session:
         return RankFacts(
             why_no_attempts=attempts.why_not_enabled,
             why_votes=self._why_votes_are_needed(),
-            why_waits_for_buddy=attempts.why_it_waits_for_buddy(),
             is_sharded=attempts.buddy_exchange.sharded,
         )
 
@@ -785,7 +784,6 @@ class Session:
     def drain(self) -> None:
         """Close the groups to side threads and wait until no collective is in flight."""
         registry = CONTEXT.registry
-        self.attempts.buddy_exchange.collect()
         registry.close_gate()
         device.synchronize()  # the host may be a whole step ahead
         deadline_s = time.monotonic() + _DRAIN_S

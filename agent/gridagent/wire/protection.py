@@ -25,21 +25,14 @@ class RecoveryMode(enum.Enum):
 
     RESTART = "restart"  #: the ranks cannot wait for a replacement
     SNAPSHOT = "snapshot"  #: they wait, but keep nothing to undo a step with
-    REPLICA_ELSE_SNAPSHOT = "replica_else_snapshot"  #: they vote, and send their state only after the update
     REPLICA = "replica"  #: they vote, and each buddy has its peer's state by then
     QUORUM = "quorum"  #: the other replicas do not wait
-
-    @property
-    def has_votes(self) -> bool:
-        """Whether the ranks vote on each step, and can undo it."""
-        return self in (RecoveryMode.REPLICA, RecoveryMode.REPLICA_ELSE_SNAPSHOT)
 
 
 _MODE_NAMES = frozenset(mode.value for mode in RecoveryMode)
 _MODE_PHRASES = {
     RecoveryMode.RESTART: "all ranks must restart",
     RecoveryMode.SNAPSHOT: "all ranks go back to a snapshot",
-    RecoveryMode.REPLICA_ELSE_SNAPSHOT: "the step is repeated; in an update, all ranks go back to a snapshot",
     RecoveryMode.REPLICA: "the step is repeated",
     RecoveryMode.QUORUM: "the other replicas train on",
 }
@@ -150,8 +143,7 @@ class BadLoss(Message):
 class Costs(Message):
     """What protection takes from a rank's training, as measured in its process. 0: not measured yet."""
 
-    undo_s: float = 0.0  #: of a step that can be undone, as of the last such steps
-    step_s: float = 0.0  #: of a step now
+    step_s: float = 0.0  #: of a step, in the present mode
     snapshot_s: float = 0.0  #: of a snapshot
     copy_s: float = 0.0  #: from a snapshot's boundary until the buddy has it
     obstacle: str = ""  #: why it cannot follow `Cadence.goes_back`
@@ -214,7 +206,6 @@ class Protection(Message):
     skips: list[int] | None = None  #: steps whose update it drops; None: it cannot drop any
     must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
     goes_back: bool = False  #: for older readers: `mode` is snapshot
-    sends_once: bool = False  #: for older readers: `mode` is snapshot or replica_else_snapshot
     aborted_step: AbortedStep | None = None  #: the last that it could compare
     costs: Costs | None = None  #: None: it follows no budget
     level: str = ""  #: one of `levels.LEVELS`; "": it has no session
@@ -242,8 +233,6 @@ def mode_of(protection: Protection) -> RecoveryMode:
         return RecoveryMode.RESTART
     if protection.goes_back:
         return RecoveryMode.SNAPSHOT
-    if protection.sends_once:
-        return RecoveryMode.REPLICA_ELSE_SNAPSHOT
     return RecoveryMode.REPLICA
 
 

@@ -289,9 +289,7 @@ class Protector:
         if is_default and not is_ours and None not in settings:
             return None
         measures = self._measures(job, (await self._describe(job))[0]) if value == ADVISED else None
-        proved = state.proofs.proved(job)
-        is_disproved = state.proofs.is_tried(job) and not (proved and "replica" in proved.rungs)
-        return protection.change(job, what, effort.wanted, measures, replica_is_disproved=is_disproved)
+        return protection.change(job, what, effort.wanted, measures)
 
     async def _run(self, job: Job, what: str, request: Request, effort: _Effort) -> None:
         """Plan, apply, and wait for the run's end. Raises `GridctlError` unless it is done."""

@@ -72,14 +72,11 @@ class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
     source: str  #: replica, snapshot, or `RESTART_FROM_SLOTS`
     steps: int = 0
     time_s: float = 0.0
-    update_goes_back: bool = False  #: the exception to a replica: a death during the update
     node_steps: int = 0  #: if the job has slots: the steps that it loses with a whole node, and so its slots
     why_no_slots: str = ""
 
     @property
     def text(self) -> str:
-        if self.update_goes_back:
-            return "no step: the aborted one is repeated; during an update, the steps since a snapshot"
         if not self.steps:
             return "no step: the aborted one is repeated"
         most = f"up to {plural(self.steps, 'step')} ({units.duration(self.time_s)})"

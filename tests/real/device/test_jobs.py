@@ -103,25 +103,6 @@ def test_a_job_without_votes_goes_back_to_its_snapshot(fleet, job, moment):
         it.finish()
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("job", "moment", "source"),
-    [
-        (parallel("ddp"), "tail", "memory"),
-        *in_rotation((parallel("ddp"), "backward", "replica"), (parallel("hsdp", 4), "backward", "replica")),
-        *in_rotation((parallel("ddp"), "voted", "memory")),
-    ],
-    ids=named,
-)
-def test_a_job_that_sends_its_state_once_goes_back_only_for_a_death_in_the_update(fleet, job, moment, source):
-    with drill(fleet, job, f"{moment}:1") as it:
-        it.send_state_once(8)
-        it.strike(1, more=9)
-        it.wait_stalled()
-        assert chosen(it.do(runbook="recover-rank")) == [source]
-        it.finish()
-
-
 @pytest.mark.rotating
 def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet):
     with drill(fleet, parallel("noisy"), "backward:1") as it:

@@ -19,6 +19,7 @@ from support.fleets.one_line import (
 )
 from support.fleets.snapshot_steps import (
     judged_recoveries,
+    wait_for_slots,
     wait_for_steps_after_a_snapshot,
     wait_until_it_goes_back,
 )
@@ -98,9 +99,9 @@ def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("script", [SESSION, TRAINER], ids=["ddp", "trainer"])
-def test_a_job_that_sends_its_state_once_is_proved_swapped_and_recovered(machine, script) -> None:
-    def sends_once() -> None:
-        wait_for("all ranks send once", lambda: all(one.get("sends_once") for one in protections(machine)))
+def test_a_job_with_a_slot_of_every_step_is_proved_swapped_and_recovered(machine, script) -> None:
+    def settles() -> None:
+        wait_for("a slot after every step", lambda: wait_for_slots(machine) == 1)
         training.advances(8)
 
     training = Training(machine.folder, script, 3)
@@ -108,15 +109,14 @@ def test_a_job_that_sends_its_state_once_is_proved_swapped_and_recovered(machine
     (machine.folder / ".gridctl/policy.toml").write_text('[[protect]]\noverhead = "100%"\n')
     nodes = machine.nodes(3, spares=1)
     training.advances()
-    sends_once()
-    wait_for("a proof", lambda: "replica" in machine.gridctl("prove", "train", *AGREED).stdout)
-    sends_once()
+    settles()
+    wait_for("a proof", lambda: "snapshot" in machine.gridctl("prove", "train", *AGREED).stdout)
+    settles()
     swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
-    sends_once()
+    settles()
     os.kill(training.pid(0), signal.SIGKILL)
     wait_for("the recovery", lambda: len(judged_recoveries(machine)) == 2)
-    sends_once()
-    assert not any(one.get("goes_back") for one in protections(machine))
+    settles()
     training.stop_soon()
     assert nodes[0].status() == 0
     training.check_against_torchrun(machine.folder / "reference")

@@ -10,17 +10,17 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, COMMAND, SESSION, Training, Workstation
-from support.fleets.snapshot_steps import wait_for_steps_after_a_snapshot
+from support.fleets.snapshot_steps import wait_for_slots, wait_for_steps_after_a_snapshot
 
 
 def started(
-    machine: Workstation, kind: str, *, votes: bool = True, checkpoints: str = '"off"', budget: str = "off"
+    machine: Workstation, kind: str, *, votes: bool = True, checkpoints: str = '"off"', budget: str = ""
 ) -> Training:
     """Start a job with snapshots, with step-by-step recovery or without."""
     training = Training(machine.folder, JOBS / "hiding.py", 2)
     (machine.folder / ".gridctl").mkdir()
-    snapshots = "snapshots = 10" if budget == "off" else ""
-    overhead = budget if votes else "0.01%"
+    snapshots = "" if budget else "snapshots = 10"
+    overhead = budget or ("off" if votes else "0.01%")
     (machine.folder / ".gridctl" / "policy.toml").write_text(
         f'[[protect]]\n{snapshots}\ncheckpoints = {checkpoints}\noverhead = "{overhead}"\n'
     )
@@ -43,10 +43,7 @@ def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str
     training = started(machine, kind, votes=votes, **policy)
     wait_for("the kind of recovery", lambda: protection(machine).get("goes_back", False) != votes)
     if "budget" in policy:
-        wait_for("the ranks send once", lambda: protection(machine).get("sends_once"))
-        assert protection(machine)["mode"] == "replica_else_snapshot"
-        machine.launchers[0].says("if a rank dies, the step is repeated; in an update, all ranks go back")
-        assert "during an update, the steps since" in " ".join(machine.do("jobs", "train").split())
+        wait_for("a slot after every step", lambda: wait_for_slots(machine) == 1)
     (machine.folder / "out" / "kill").touch()
     (machine.folder / "at").write_text(str(training.step() // 10 * 10 + 35))
     (machine.folder / "at").rename(machine.folder / "out" / "at")
@@ -126,13 +123,10 @@ def test_a_death_in_an_optimizers_closure_goes_back_to_a_snapshot(machine, votes
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("kind", ["copy", "update", "data"])
-def test_with_room_in_its_budget_a_job_sends_its_state_once_and_survives_kills(machine, kind) -> None:
-    training, run = killed(machine, kind, budget="100%")
+def test_with_room_in_its_budget_a_job_has_a_slot_of_every_step_and_survives_kills(machine, kind) -> None:
+    training, run = killed(machine, kind, votes=False, budget="100%")
     assert run["identity"] == "yes"
-    (fault,) = machine.data("digest")["faults"]
-    if kind != "data":  # that depends on whether the write was noticed in time
-        assert (fault["steps_lost"] > 0) == (kind == "update")
-    wait_for("the ranks send once again", lambda: protection(machine).get("sends_once"))
+    wait_for_slots(machine)
     check_final_state(machine, training, kind)
 
 

@@ -86,11 +86,6 @@ class Drill:
         self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, goes_back=True))
         wait_for("no rank votes", self.has_no_votes)
 
-    def send_state_once(self, every_steps: int) -> None:
-        """Like `stop_voting`, for a job with long steps."""
-        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True))
-        wait_for("all send once", lambda: all(rank.protection.sends_once for rank in self.job_view().ranks))
-
     def has_no_votes(self) -> bool:
         return all(rank.protection.goes_back for rank in self.job_view().ranks)
 

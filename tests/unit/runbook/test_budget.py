@@ -30,8 +30,8 @@ def job_with(costs, step_s=1.0, cadence=None, **more):
     return jobs(fleet(**ranks).values())[0]
 
 
-def cadence_for(job, value=ADVISED, share=0.01, **more):
-    request = change(job, SNAPSHOTS, Wanted(value, "", share), MEASURES, **more)
+def cadence_for(job, value=ADVISED, share=0.01):
+    request = change(job, SNAPSHOTS, Wanted(value, "", share), MEASURES)
     return request and request.cadence
 
 
@@ -62,23 +62,29 @@ def test_a_budget_that_is_no_percentage_is_an_error_with_its_line(tmp_path, valu
         budget_in(tmp_path, f"[[protect]]\noverhead = {value}\n")
 
 
-def test_steps_stay_repeatable_where_that_fits_and_is_not_disproved():
-    cheap = Costs(undo_s=0.004, step_s=0.004)
-    assert not cadence_for(job_with(cheap)).goes_back
-    assert not cadence_for(job_with(Costs())).goes_back
-    assert cadence_for(job_with(cheap, step_s=0.5)).goes_back
-    assert cadence_for(job_with(cheap), replica_is_disproved=True).goes_back
-    assert cadence_for(job_with(cheap, sharded=True)).goes_back
+@pytest.mark.parametrize("step_s", [0.01, 1.0, 60.0])
+def test_only_a_job_without_a_budget_keeps_its_votes(step_s):
+    job = job_with(Costs(step_s=0.004), step_s, slot_steps=0)
+    assert cadence_for(job).goes_back
+    assert cadence_for(job).slot_share == cadence_for(job, Interval(7)).slot_share > 0
+    assert cadence_for(job, Interval(7), share=0.0) == Cadence(7)
 
 
-def test_a_job_near_the_limit_keeps_its_kind_of_recovery():
-    for goes_back in (True, False):
-        job = job_with(Costs(undo_s=0.0045), cadence=Cadence(9, goes_back=goes_back))
-        assert cadence_for(job, Interval(9)) is None
+def test_snapshots_leave_their_share_to_slots_on_one_node_but_checkpoints_keep_theirs():
+    def shares(slot_steps, node_count):
+        protection = Protection(attempts=True, costs=Costs(snapshot_s=0.1), slot_steps=slot_steps)
+        ranks = [rank(n, protection=protection, step_s_median=1.0) for n in range(2)]
+        nodes = {f"n{n + 1}": {"ranks": ranks[n::node_count]} for n in range(node_count)}
+        job = jobs(fleet(**nodes).values())[0]
+        return [share(job, 0.01, goes_back=True) for share in (budget.snapshot_share, budget.saving_share)]
+
+    assert shares(0, 1) == pytest.approx([0.0045, 0.0045])
+    assert shares(3, 1) == pytest.approx([0.001, 0.0045])
+    assert shares(3, 2) == pytest.approx([0.0045, 0.0045])
 
 
 def test_a_written_interval_is_kept_and_an_operators_setting_is_left_alone():
-    costly = job_with(Costs(undo_s=0.1))
+    costly = job_with(Costs(step_s=0.1))
     assert cadence_for(costly, Interval(7)) == Cadence(7, goes_back=True)
     assert cadence_for(costly, Cadence(7), share=0.0) == Cadence(7)
 
@@ -88,20 +94,20 @@ def test_ranks_of_an_earlier_release_get_no_order_that_they_would_drop():
 
 
 @given(st.floats(1e-5, 1), st.floats(1e-3, 100), st.floats(1e-2, 60), st.floats(1e-3, 0.2))
-def test_the_measured_cost_ends_within_the_budget(undo_s, snapshot_s, step_s, share):
-    costs = Costs(undo_s=undo_s, step_s=undo_s, snapshot_s=snapshot_s, copy_s=snapshot_s)
+def test_the_measured_cost_ends_within_the_budget(votes_s, snapshot_s, step_s, share):
+    costs = Costs(step_s=votes_s, snapshot_s=snapshot_s, copy_s=snapshot_s)
     cadence = cadence_for(job_with(costs, step_s), share=share)
-    costs = replace(costs, step_s=1e-9) if cadence.goes_back else costs
-    job = job_with(costs, step_s, cadence, goes_back=cadence.goes_back)
+    costs = replace(costs, step_s=1e-9)
+    job = job_with(costs, step_s, cadence, goes_back=True)
     found = budget.overhead(job, share, Wanted(ADVISED, "", share))
     assert found.total <= share
     assert "OVER" not in found.text
     assert cadence_for(job, share=share) is None
-    assert (budget.kill_loss(job).steps > cadence.memory_steps) == cadence.goes_back
+    assert budget.kill_loss(job).steps > cadence.memory_steps
 
 
 def test_the_interval_is_the_shortest_that_the_budget_pays_for():
-    job = job_with(Costs(undo_s=1.0, snapshot_s=0.5, copy_s=1.0))
+    job = job_with(Costs(snapshot_s=0.5, copy_s=1.0))
     share = budget.saving_share(job, 0.01, goes_back=True)
     steps = cadence_for(job).memory_steps
     assert 0.5 / steps <= share < 0.5 / (steps - 1)
@@ -133,7 +139,7 @@ def test_early_checkpoints_leave_most_of_the_budget_to_the_snapshots_that_a_kill
 
 
 def test_costly_steps_still_leave_half_of_the_budget_to_the_snapshots_that_a_kill_needs():
-    costs = Costs(undo_s=0.02, snapshot_s=0.04, guards_s=2e-3)
+    costs = Costs(snapshot_s=0.04, guards_s=2e-3)
     going_back = Cadence(500, overlaps=True, goes_back=True)
 
     def job_saving_every(every_s):
@@ -157,7 +163,7 @@ def test_a_guard_that_has_lost_its_core_does_not_count_that_time():
 
 def test_a_job_over_its_budget_says_why():
     assert budget.overhead(job_with(Costs()), 0.01, None) is None
-    job = job_with(Costs(undo_s=0.05, step_s=0.05))
+    job = job_with(Costs(step_s=0.05))
     assert "OVER" not in budget.overhead(job, 0.01, Wanted(ADVISED, "", 0.01)).text
     assert budget.overhead(job, 0.01, None).text == (
         "at least 5 % of the training time (steps 5 %); OVER the budget of 1 %, since it takes no snapshots"

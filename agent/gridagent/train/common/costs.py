@@ -197,24 +197,24 @@ class CostMeter:
         self.slot_s = 0.0  #: as in `Costs`
         self._snapshots = SnapshotCosts()
         self._on_change = on_change
-        self._undone_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
-        self._plain_steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self._steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._guards_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self._whole_steps = WholeSteps()
         self._stored: Stored | None = None
         self._report_s = 0.0
-        self._could_be_undone = False
+        self._had_votes = False
         self._steps = 0  #: since the last timed one
         GUARD_TIME.is_on = True
 
-    def step_ended(self, *, can_be_undone: bool, obstacle: Callable[[], str]) -> None:
+    def step_ended(self, *, has_votes: bool, obstacle: Callable[[], str]) -> None:
         """Count a step. `obstacle`: see `Costs`."""
         self._count_snapshot()
         self._steps += 1
         in_step_s, self.in_step.total_s = self.in_step.total_s, 0.0
-        steps_s = self._undone_steps_s if can_be_undone else self._plain_steps_s
-        if can_be_undone != self._could_be_undone:  # the last figures are of another mode
-            self._could_be_undone = can_be_undone
+        steps_s = self._steps_s
+        if has_votes != self._had_votes:  # the last figures are of another mode
+            self._had_votes = has_votes
+            steps_s.clear()
             self._report_s = 0.0
         if GUARD_TIME.is_on:
             steps_s.append(max(0.0, in_step_s))
@@ -225,7 +225,6 @@ class CostMeter:
             return
         self._report_s = time.monotonic() + _REPORT_S
         now = Costs(
-            undo_s=_median(self._undone_steps_s),
             step_s=_median(steps_s),
             snapshot_s=self._snapshots.cost_s,
             copy_s=self._snapshots.copy_s,
@@ -275,7 +274,6 @@ def _median(times_s: deque[float]) -> float:
 
 def _differ(before: Costs, now: Costs) -> bool:
     pairs = (
-        (before.undo_s, now.undo_s),
         (before.step_s, now.step_s),
         (before.snapshot_s, now.snapshot_s),
         (before.copy_s, now.copy_s),

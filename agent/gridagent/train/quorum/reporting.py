@@ -15,7 +15,6 @@ from gridagent.train.quorum.mesh import Mesh
 from gridagent.train.rank.exit import end_soon
 from gridagent.train.rank.inventory import StateEntry, inventory_digest
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.step.mode import RankFacts, choose_mode
 from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.quorum import QUORUM_STEPS, Admit, QuorumStatus
 
@@ -51,7 +50,6 @@ class QuorumReporter:
         }
 
     def hello(self, status: QuorumStatus) -> wire.Hello:
-        choice = choose_mode(RecoveryMode.QUORUM, RankFacts())
         return wire.Hello(
             **self._identity(),
             session=self._runtime.identity.session_id,
@@ -60,8 +58,8 @@ class QuorumReporter:
                 tenant=self._runtime.tenant,
                 quorum=status,
                 level=self._runtime.level,
-                mode=choice.mode.value,
-                mode_reason=choice.reason,
+                mode=RecoveryMode.QUORUM.value,
+                mode_reason="the job has asked for quorum steps",
             ),
             seat=self._runtime.identity.seat,
             program=self._runtime.identity.program,

@@ -6,7 +6,6 @@ one names the first boundary for a meeting. A meeting is one small all-reduce, w
 A process of an earlier release never counts itself, so that its job keeps its votes.
 """
 
-import itertools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,8 +18,7 @@ from gridagent.train.collectives.failures import CollectiveError
 from gridagent.train.common.job_store import job_store
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.step.buddy_exchange import world_call
-from gridagent.train.step.mode import AGREED_MODES, ModeChoice
-from gridagent.wire.protection import RecoveryMode
+from gridagent.train.step.mode import ModeChoice
 
 #: A new order or a new standby takes effect within this time, unless meetings would cost more than the share.
 _APART_S, _COST_SHARE = 5.0, 0.0005
@@ -33,7 +31,7 @@ class Proposal:
     """What one rank wants at a meeting. The outcome is what all want."""
 
     takes_snapshot: bool  #: at this boundary
-    modes: frozenset[RecoveryMode]  #: those of `AGREED_MODES` that may hold from now on
+    goes_back: bool  #: from now on, the ranks do without votes
     next_step: int  #: the boundary of the next meeting, at the latest
     is_ready: bool = False  #: for a snapshot out of turn
     asks: bool = False  #: for one, as after its script's save. It is taken if all are ready
@@ -81,22 +79,18 @@ class SnapshotAgreement:
     def meet(self, own: Proposal) -> Proposal | None:
         """Return what all ranks want; None if one of them is gone."""
         began_s = time.monotonic()
-        accepts = [mode in own.modes for mode in AGREED_MODES]
-        wishes = [own.takes_snapshot, own.is_ready, not own.asks]
-        values = torch.tensor(
-            [*wishes, *accepts, own.next_step, own.slot_steps, -own.slot_steps], device="cpu"
-        )
+        wishes = [own.takes_snapshot, own.is_ready, not own.asks, own.goes_back]
+        values = torch.tensor([*wishes, own.next_step, own.slot_steps, -own.slot_steps], device="cpu")
         options: Any = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MIN
         if not self._guarded(lambda: world_call("allreduce", [values], options).wait()):
             return None
-        are_all_due, are_all_ready, asks_nobody, *accepts, self._next_step, fewest, most = values.tolist()
+        are_all_due, are_all_ready, asks_nobody, goes_back, self._next_step, fewest, most = values.tolist()
         slot_steps = -most if fewest else 0
         takes_snapshot = are_all_due or (are_all_ready and not asks_nobody)
-        modes = frozenset(itertools.compress(AGREED_MODES, accepts))
         self._last_meeting = (self._runtime.step, time.monotonic())
         self._shortest_s = min(self._shortest_s, time.monotonic() - began_s)
-        return Proposal(bool(takes_snapshot), modes, self._next_step, slot_steps=slot_steps)
+        return Proposal(bool(takes_snapshot), bool(goes_back), self._next_step, slot_steps=slot_steps)
 
     def gather(self, values: list[int]) -> list[list[int]]:
         """After `meet`, return these values of every rank; nothing if one of them is gone."""

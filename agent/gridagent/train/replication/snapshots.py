@@ -36,7 +36,7 @@ from gridagent.train.slots.overlap import Overlap
 from gridagent.train.slots.taking import Slots
 from gridagent.train.state.hashes import HashMissing, known_hashes
 from gridagent.train.state.shares import SHARES, unpack_shares
-from gridagent.train.step.mode import ModeChoice, RankFacts, acceptable_modes, choose_mode, wanted_mode
+from gridagent.train.step.mode import ModeChoice, RankFacts, choose_mode, why_rank_votes
 from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
@@ -119,7 +119,7 @@ class Snapshots:
         if not facts.why_no_attempts and (agreed := self._agreed_choice()):
             return agreed
         replication = self.replication
-        return choose_mode(wanted_mode(replication.cadence if replication else None), facts)
+        return choose_mode(replication.cadence if replication else None, facts)
 
     def _agreed_choice(self) -> ModeChoice | None:
         agreement = self._agreement
@@ -177,8 +177,8 @@ class Snapshots:
 
     def _meet(self, replication: wire.Replication | None, facts: RankFacts, *, is_healthy: bool) -> None:
         runtime = self._runtime
-        wanted = wanted_mode(replication.cadence if replication else None)
-        own = Proposal(False, frozenset(), runtime.step + self._agreement.quiet_steps())
+        cadence = replication.cadence if replication else None
+        own = Proposal(False, False, runtime.step + self._agreement.quiet_steps())
         if replication is not None:
             with self.guard:  # the others wait for this rank, even if it has nothing to propose
                 every = replication.cadence.memory_steps
@@ -192,12 +192,12 @@ class Snapshots:
                     facts, has_snapshot=self._stored_generation == runtime.generation and not self.last_error
                 )
                 next_step = min(own.next_step, (runtime.step // every + 1) * every)
-                own = Proposal(is_due, acceptable_modes(wanted, facts), next_step)
+                own = Proposal(is_due, not why_rank_votes(cadence, facts), next_step)
                 own = self._with_wishes(own) if is_healthy else own
                 own = self._with_slots(own, replication.cadence)
         if (agreed := self._agreement.meet(own)) is None:
             return
-        self._agreement.choice = choose_mode(wanted, replace(facts, accepted=agreed.modes))
+        self._agreement.choice = choose_mode(cadence, facts, do_all_agree=agreed.goes_back)
         self.slots.follow_agreement(agreed.slot_steps)
         if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)

@@ -21,7 +21,7 @@ from gridagent.train.rank.numerics import is_autotuned, unverified_numerics
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.step.mode import AGREED_MODES, ModeChoice
+from gridagent.train.step.mode import ModeChoice
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
@@ -245,7 +245,7 @@ def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
     choice = parts.snapshots.choice
     mode = choice.mode if choice else None
     # A rank that relies on snapshots may lack its peer's state, but has the recording that a spare needs.
-    relies_on_snapshots = attempts.mode in AGREED_MODES or mode in AGREED_MODES
+    relies_on_snapshots = RecoveryMode.SNAPSHOT in (attempts.mode, mode)
     ward = attempts.buddy_exchange.ring.peer if relies_on_snapshots else attempts.buddy_exchange.peer_rank
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
@@ -299,7 +299,6 @@ def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
             slot_steps=parts.snapshots.slots.working_steps,
             why_no_slots=parts.snapshots.slots.why_not,
             goes_back=mode is RecoveryMode.SNAPSHOT,
-            sends_once=mode in AGREED_MODES,
             aborted_step=attempts.probe.compared,
             costs=parts.meter.costs,
             doubts=runtime.doubts,

@@ -193,16 +193,6 @@ class Attempts:
         """Why one of the checked steps could not have been repeated, or ""."""
         return self._first_steps.blocker
 
-    def why_it_waits_for_buddy(self) -> str:
-        """Return why this rank must have its peer's state before each update; "" if it need not.
-
-        Otherwise it might notice a death during the update in a collective between two steps, from where only
-        an adapter can go back to a snapshot.
-        """
-        if self._calls_between.has_seen_any and not self.adapter_repeats_step:
-            return "the script calls collectives between its steps"
-        return "a proof checks its replica" if self.buddy_exchange.is_check_due else ""
-
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
         self._strategy.abandon(self._step, must_go_back=bool(self.must_go_back))
@@ -381,7 +371,6 @@ class Attempts:
         """Stop recording at the end of training: later collectives fail as they would without gridagent."""
         if self._between is not None:
             self._between.end()
-            self.buddy_exchange.collect()
             FILE_GUARD.release()
 
     def drop_references(self) -> None:
@@ -554,7 +543,6 @@ class Attempts:
         failures = self._failures
         assert failures is not None
         stall = Stall(runtime, failures)
-        self.buddy_exchange.collect()
         stall.wait_for_old_groups()
         self._judge_aborted_step(stall.cause)
         self._snapshots.step_aborted()
@@ -574,7 +562,7 @@ class Attempts:
         """Decide whether the step can be repeated, or the job must go back. Exits if neither is possible."""
         runtime = self._runtime
         can_go_back = self._snapshots.are_taken
-        trouble = self.repeat_blocker() or self._strategy.why_state_is_missing(self._step)
+        trouble = self.repeat_blocker()
         if trouble and can_go_back and self.blocked_between and not self.adapter_repeats_step:
             trouble = "the rank was in a collective outside of session.attempt()"
             can_go_back = False

@@ -7,8 +7,6 @@ step.
 If the rank dies between the two, recovery uses the first. That equals the rank's state at the start of step
 T+1 if nothing changes after the vote, in the step's *tail*, which `check_tail` verifies. State rebuilt from a
 buddy state is compared with the *mark*, a fingerprint that the rank itself wrote (`state/fingerprint.py`).
-
-A job with a budget and snapshots sends only the final state. A death in the tail takes it back to a snapshot.
 """
 
 import hashlib
@@ -174,21 +172,6 @@ class Buddy:
             return self._encode_error(step, error)
         self.follows = True
         return self._encode_state(own, final=False)
-
-    def write_once(self, step: int, fetched: dict[str, Fetched]) -> bytes:
-        """Read and encode our final buddy state, at the end of a step whose vote carried none."""
-        self.follows = False
-        self._fetched = fetched
-        self.ended = None
-        self._wait_for_streams()
-        try:
-            own = self._own = self._read(step)
-        except Exception as error:  # as in `write`
-            return self._encode_error(step, error)
-        self.ended = Boundary(
-            step + 1, own.rng, own.buffers, own.extra, own.trees, own.loaders, own.variables
-        )
-        return self._encode_state(own, final=True)
 
     def _encode_error(self, step: int, error: Exception) -> bytes:
         self._own = None

@@ -3,10 +3,8 @@
 import contextlib
 import logging
 import os
-import threading
 import weakref
 from collections.abc import Callable
-from queue import SimpleQueue
 from typing import Any, cast
 
 import torch
@@ -47,8 +45,6 @@ class BuddyExchange:
         self._fetched = fetched
         self._sending: list[Any] = []
         self._receiving: tuple[Tensor, Any] | None = None  #: the next message's buffer and work
-        #: The step whose states a thread is exchanging, and where it puts the peer's, or the error's text.
-        self._under_way: tuple[int, SimpleQueue[bytes | str]] | None = None
         self.store: Buddy | None = None
         replica = replica_shift(runtime.state, runtime.world_size)
         self.shift = replica or shift(runtime.world_size)
@@ -84,49 +80,8 @@ class BuddyExchange:
         payload = store.write(step, self._fetched())
         self._take(step, self._swap_with_recording(payload, self._new_recording()))
 
-    def send_in_background(self, step: int) -> None:
-        """Read our state at the end of `step`, and exchange it beside the next step. See `collect`."""
-        payload = self._connected_store().write_once(step, self._fetched())
-        self._write_mark()
-        recording = self._new_recording()
-        outcome: SimpleQueue[bytes | str] = SimpleQueue()
-
-        def swap() -> None:
-            try:
-                received = self._swap_with_recording(payload, recording)
-                self._wait_for_sends()
-                outcome.put(received)
-            except Exception as error:  # only its text is kept: a traceback holds the group's sockets
-                self.take_pending_sends()
-                outcome.put(str(error))
-
-        threading.Thread(target=swap, name="gridagent-buddy", daemon=True).start()
-        self._under_way = step, outcome
-
-    def collect(self) -> None:
-        """Store the peer's state from `send_in_background`, if one is due. A failure aborts the next step."""
-        if self._under_way is None:
-            return
-        step, outcome = self._under_way
-        self._under_way = None
-        received = outcome.get()
-        if isinstance(received, str):
-            self._runtime.registry.tolerate_failures().fail(f"the end of step {step}: {received}")
-        else:
-            self._take(step, received)
-
-    def has_peer_state(self, step: int) -> bool:
-        """Return whether the peer's state at the start of `step` has arrived."""
-        return self.store is not None and step in self.store.peer_states
-
-    @property
-    def is_check_due(self) -> bool:
-        """Whether a proof needs the buddy to get our state before the next step begins."""
-        return self.store is not None and self.store.check is not None
-
     def forget(self) -> None:
         """Drop all states, when the job goes back to a snapshot, or begins or stops voting."""
-        self.collect()
         self.store = None
 
     def _take(self, step: int, received: bytes) -> None:

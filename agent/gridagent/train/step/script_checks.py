@@ -111,7 +111,6 @@ class CallsBetweenSteps:
     """Counts how often the script calls collectives between two steps."""
 
     def __init__(self, registry: GroupRegistry) -> None:
-        self.has_seen_any = False
         self._registry = registry
         #: For each recent step, whether the script called collectives between the previous step and this one.
         self._recent: deque[bool] = deque(maxlen=_BETWEEN_STEPS)
@@ -126,7 +125,6 @@ class CallsBetweenSteps:
         """Stop counting, if this is the first attempt since the boundary."""
         if self._calls_at_boundary is not None:
             self._recent.append(self._registry.calls != self._calls_at_boundary)
-            self.has_seen_any |= self._recent[-1]
             self._calls_at_boundary = None
 
     def rollback_blocker(self) -> str:

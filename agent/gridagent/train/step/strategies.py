@@ -26,7 +26,6 @@ VOTE_GRACE_S, _TAIL_GRACE_S = 5.0, 60.0
 #: Ranks that do not vote leave together, so a connection that ends is a death at any time.
 _NO_VOTE_GRACE_S = 0.05
 _NOT_KEPT = "it keeps nothing to undo a step with, to stay within its budget"
-_NOT_SENT = "the job was interrupted around an update, before all ranks had sent their new state"
 _UPDATE_BEGUN = "a collective failed after its update had begun"
 
 
@@ -102,9 +101,6 @@ class Strategy(Protocol):
     def why_it_goes_back(self) -> str:
         """Return why a peer's death is known to take this rank back to a snapshot, or ""."""
 
-    def why_state_is_missing(self, step: StepProgress) -> str:
-        """Return why a buddy may lack its peer's state at the boundary where the job would go on, or ""."""
-
     def replica_doubts(self) -> tuple[list[str], str]:
         """Return the variables that a replica would get wrong, and why a snapshot is safer than it, or ""."""
 
@@ -168,9 +164,6 @@ class SnapshotSteps:
     def why_it_goes_back(self) -> str:
         return _NOT_KEPT
 
-    def why_state_is_missing(self, step: StepProgress) -> str:
-        return _NOT_KEPT
-
     def replica_doubts(self) -> tuple[list[str], str]:
         return [], _NOT_KEPT
 
@@ -180,21 +173,13 @@ class SnapshotSteps:
 
 
 class VotingSteps:
-    """Steps that can be undone. The ranks vote before the update, and each sends its state to its buddy.
+    """Steps that can be undone. A rank votes before the update, once it has its peer's buddy state."""
 
-    In the mode `REPLICA`, a rank votes only once it has its peer's state. In `REPLICA_ELSE_SNAPSHOT`, it
-    sends its state once, at the step's end and without waiting. A death in the update then needs a snapshot.
-    """
+    mode = RecoveryMode.REPLICA
 
     def __init__(self, parts: StepParts) -> None:
         self._parts = parts
         self.is_voting = False  #: the rank waits for the others to end the step
-
-    @property
-    def mode(self) -> RecoveryMode:
-        if self._parts.snapshots.agreed_mode is RecoveryMode.REPLICA_ELSE_SNAPSHOT:
-            return RecoveryMode.REPLICA_ELSE_SNAPSHOT
-        return RecoveryMode.REPLICA
 
     # ------------------------------------------------------------------------------ a step's beginning
 
@@ -237,12 +222,7 @@ class VotingSteps:
         if rng:
             rng.put_back()
         if not step.attempts:
-            self._parts.window().begin(may_compute_marks=self._may_compute_marks())
-
-    def _may_compute_marks(self) -> bool:
-        first_steps = self._parts.first_steps
-        is_checked = not (first_steps.steps_left or first_steps.blocker)
-        return is_checked and self.mode is RecoveryMode.REPLICA_ELSE_SNAPSHOT
+            self._parts.window().begin()
 
     # ------------------------------------------------------------------------------ the vote and the update
 
@@ -262,14 +242,9 @@ class VotingSteps:
         failures = parts.failures
         exchange = parts.buddy_exchange
         try:
-            exchange.collect()
-            waits_for_peer = self.mode is RecoveryMode.REPLICA
-            if waits_for_peer:
-                step.enter_vote()
-                exchange.exchange(parts.runtime.step)
+            step.enter_vote()
+            exchange.exchange(parts.runtime.step)
             parts.own_time.leave_out(failures.confirm_device)  # until then the gradients are only queued
-            if not waits_for_peer:  # as late as possible, since from here on a death needs a snapshot
-                step.enter_vote()
             failures.grace_s = VOTE_GRACE_S
             works = [world_call("barrier"), *exchange.take_pending_sends()]
             failures.wait(lambda: [work.wait() for work in works])
@@ -292,11 +267,8 @@ class VotingSteps:
         exchange = self._parts.buddy_exchange
         number = self._parts.runtime.step
         try:
-            if self.mode is RecoveryMode.REPLICA_ELSE_SNAPSHOT:
-                exchange.send_in_background(number)
-            else:
-                exchange.check_tail(loaders=step.may_have_fetched_since_vote())
-                exchange.exchange_final(number)
+            exchange.check_tail(loaders=step.may_have_fetched_since_vote())
+            exchange.exchange_final(number)
         except CollectiveError as error:
             exchange.take_pending_sends()
             return f"the end of step {number}: {error}"
@@ -308,7 +280,7 @@ class VotingSteps:
         if (read := parts.buddy_exchange.ended) is None:
             parts.window().ended()
         else:
-            parts.window().ended(read.trees, read.variables, may_compute_marks=self._may_compute_marks())
+            parts.window().ended(read.trees, read.variables)
 
     # ------------------------------------------------------------------------------ an aborted step
 
@@ -322,14 +294,6 @@ class VotingSteps:
     def why_it_goes_back(self) -> str:
         first_steps = self._parts.first_steps
         return first_steps.blocker if self._parts.snapshots.are_taken and not first_steps.loop_blocker else ""
-
-    def why_state_is_missing(self, step: StepProgress) -> str:
-        parts = self._parts
-        if self.mode is RecoveryMode.REPLICA:
-            return ""
-        if step.has_entered_vote or not parts.buddy_exchange.has_peer_state(parts.runtime.step):
-            return _NOT_SENT
-        return "" if step.has_begun else parts.window().boundary_blocker()
 
     def replica_doubts(self) -> tuple[list[str], str]:
         state = self._parts.runtime.state

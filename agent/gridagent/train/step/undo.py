@@ -34,7 +34,6 @@ from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, SavedGroups
 from gridagent.train.state.packing import PackError, unpack
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.tensors import is_wrapper, parts, shard_of
-from gridagent.train.step.write_marks import WriteMarks
 from gridagent.train.variables.baseline import Snapshot
 
 _RESIZED = "a buffer has changed its size"
@@ -188,6 +187,27 @@ class Buffers:
         ]
 
 
+class _WriteMarks:
+    """Tells whether some tensors were written to. `read` returns their versions or addresses."""
+
+    def __init__(self, read: Callable[[], list[Any]]) -> None:
+        self._read = read
+        self._at_begin: list[Any] = []
+        self._at_end: list[Any] = []
+
+    def step_begun(self) -> None:
+        self._at_begin = self._read()
+
+    def step_ended(self) -> None:
+        self._at_end = self._read()
+
+    def changed_since_begin(self) -> bool:
+        return self._read() != self._at_begin
+
+    def changed_since_end(self) -> bool:
+        return self._read() != self._at_end
+
+
 class Window:
     """Saves one rank's state at the start of a step's window, so that the step can be undone.
 
@@ -206,8 +226,8 @@ class Window:
         self._trees: dict[str, SavedObject] = {}
         self.variables = Snapshot(failure="no step has begun")
         wrappers = [parameter for parameter in parameters if is_wrapper(shard_of(parameter))]
-        self._parameter_marks = WriteMarks(lambda: [*map(_version, parameters), *_wrapper_marks(wrappers)])
-        self._optimizer_marks = WriteMarks(lambda: _optimizer_marks(state))
+        self._parameter_marks = _WriteMarks(lambda: [*map(_version, parameters), *_wrapper_marks(wrappers)])
+        self._optimizer_marks = _WriteMarks(lambda: _optimizer_marks(state))
         self._groups: list[SavedGroups] = []
         self.ended_trees: dict[str, SavedObject] = {}  #: at the end of the previous step
         self._ended_variables = self.variables
@@ -216,34 +236,22 @@ class Window:
         self._ended_error = ""
         self._had_no_grad: list[bool] = []  #: which parameters had no gradient
 
-    def begin(self, *, may_compute_marks: bool = False) -> None:
-        """Save the state at the start of a window. `rewind` reports any error in reading it.
+    def begin(self) -> None:
+        """Save the state at the start of a window. `rewind` reports any error in reading it."""
+        self.save_error = _error_from(self._keep)
 
-        See `WriteMarks` for `may_compute_marks`.
-        """
-        self.save_error = _error_from(lambda: self._keep(may_compute_marks))
-
-    def ended(
-        self,
-        trees: dict[str, SavedObject] | None = None,
-        variables: Snapshot | None = None,
-        *,
-        may_compute_marks: bool = False,
-    ) -> None:
+    def ended(self, trees: dict[str, SavedObject] | None = None, variables: Snapshot | None = None) -> None:
         """Save the plain values at the end of a step, the boundary at which a rank's state is transferred.
 
         The next window begins only with the next batch, and a script may step a scheduler in between. Pass
         `trees` and `variables` if they have just been read.
         """
-        self._ended_error = _error_from(lambda: self._keep_boundary(trees, variables, may_compute_marks))
+        self._ended_error = _error_from(lambda: self._keep_boundary(trees, variables))
 
     def repeat_blocker(self) -> str:
         """Return why the step cannot be repeated: it changed what `rewind` does not restore. Else ""."""
         if self.save_error:
             return self.save_error
-        marks = (self._parameter_marks, self._optimizer_marks)
-        if any(one.are_computed and one.changed_since_begin() for one in marks):
-            return "a recent step has not updated the parameters like the steps before it"
         if self._parameter_marks.changed_since_begin():
             return "parameters were changed before the optimizers' step"
         if not self.buffers.fits(self._copy):
@@ -281,7 +289,7 @@ class Window:
             tensors += [tensor for tensor, copy in pairs if copy is None]
         return checksum_of_all(part for tensor in tensors for part in parts(tensor).values())
 
-    def _keep(self, may_compute_marks: bool) -> None:
+    def _keep(self) -> None:
         state = self._state
         self._rng = Rng.read(state.generators)
         self._copy = self.buffers.copy()
@@ -290,18 +298,16 @@ class Window:
         ]
         self._trees = save_trees(state)
         self.variables = state.variables.capture()
-        self._optimizer_marks.step_begun(may_compute=may_compute_marks)
+        self._optimizer_marks.step_begun()
         self._groups = self._read_groups()
-        self._parameter_marks.step_begun(may_compute=may_compute_marks)
+        self._parameter_marks.step_begun()
         self._had_no_grad = [parameter.grad is None for parameter in self._parameters]
 
-    def _keep_boundary(
-        self, trees: dict[str, SavedObject] | None, variables: Snapshot | None, may_compute_marks: bool
-    ) -> None:
-        self._parameter_marks.step_ended(may_compute=may_compute_marks)
+    def _keep_boundary(self, trees: dict[str, SavedObject] | None, variables: Snapshot | None) -> None:
+        self._parameter_marks.step_ended()
         self.ended_trees = save_trees(self._state) if trees is None else trees
         self._ended_variables = variables or self._state.variables.capture()
-        self._optimizer_marks.step_ended(may_compute=may_compute_marks)
+        self._optimizer_marks.step_ended()
         self._ended_groups = self._read_groups()
 
     @contextlib.contextmanager

@@ -7,52 +7,46 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.train.step.mode import AGREED_MODES, RankFacts, acceptable_modes, choose_mode, wanted_mode
+from gridagent.train.step.mode import RankFacts, choose_mode, why_rank_votes
 from gridagent.wire import Cadence, Protection
 from gridagent.wire.protection import RecoveryMode, mode_of, mode_phrase
 
 CADENCES = [None, Cadence(5), Cadence(5, overlaps=True), Cadence(5, goes_back=True)]
 FACTS = [
-    RankFacts(why_votes=votes, why_waits_for_buddy=waits, has_snapshot=has_snapshot)
-    for votes, waits, has_snapshot in itertools.product(("", "a standby"), ("", "a proof"), (True, False))
+    RankFacts(why_votes=votes, has_snapshot=has_snapshot)
+    for votes, has_snapshot in itertools.product(("", "a standby"), (True, False))
 ]
 RANKS = list(itertools.product(CADENCES, FACTS))
 
 
 def expected(ranks) -> RecoveryMode:
     """The rule for a whole job, as one who knows all its ranks would apply it."""
-    if not all(c and c.is_budgeted and f.has_snapshot and not f.why_votes for c, f in ranks):
-        return RecoveryMode.REPLICA
-    if all(cadence.goes_back for cadence, _ in ranks):
+    if all(c and c.goes_back and f.has_snapshot and not f.why_votes for c, f in ranks):
         return RecoveryMode.SNAPSHOT
-    if any(facts.why_waits_for_buddy for _, facts in ranks):
-        return RecoveryMode.REPLICA
-    return RecoveryMode.REPLICA_ELSE_SNAPSHOT
+    return RecoveryMode.REPLICA
 
 
 def test_any_two_ranks_choose_the_mode_that_the_job_as_a_whole_allows() -> None:
     seen = set()
     for ranks in itertools.product(RANKS, repeat=2):
-        accepted = frozenset.intersection(*(acceptable_modes(wanted_mode(c), f) for c, f in ranks))
-        choices = [choose_mode(wanted_mode(c), replace(f, accepted=accepted)) for c, f in ranks]
+        do_all_agree = not any(itertools.starmap(why_rank_votes, ranks))
+        choices = [choose_mode(c, f, do_all_agree=do_all_agree) for c, f in ranks]
         assert {choice.mode for choice in choices} == {expected(ranks)}, ranks
         assert all(choice.reason for choice in choices)
         seen.add(choices[0].mode)
-    assert seen == {RecoveryMode.REPLICA, *AGREED_MODES}
+    assert seen == {RecoveryMode.REPLICA, RecoveryMode.SNAPSHOT}
 
 
 @given(st.sampled_from(RANKS))
 def test_a_rank_without_attempts_restarts_and_says_why(rank) -> None:
     cadence, facts = rank
-    facts = replace(facts, why_no_attempts="there is only one rank", accepted=frozenset(AGREED_MODES))
-    choice = choose_mode(wanted_mode(cadence), facts)
+    choice = choose_mode(cadence, replace(facts, why_no_attempts="there is only one rank"), do_all_agree=True)
     assert (choice.mode, choice.reason) == (RecoveryMode.RESTART, "there is only one rank")
-    assert not acceptable_modes(wanted_mode(cadence), facts)
 
 
 def test_the_reason_warns_that_a_sharded_state_has_no_replica() -> None:
-    assert "no replica" in choose_mode(RecoveryMode.REPLICA, RankFacts(is_sharded=True)).reason
-    assert "no replica" not in choose_mode(RecoveryMode.REPLICA, RankFacts()).reason
+    assert "no replica" in choose_mode(None, RankFacts(is_sharded=True)).reason
+    assert "no replica" not in choose_mode(None, RankFacts()).reason
 
 
 @pytest.mark.parametrize(
@@ -61,8 +55,8 @@ def test_the_reason_warns_that_a_sharded_state_has_no_replica() -> None:
         (Protection(), "restart"),
         (Protection(sessionless=True), "restart"),
         (Protection(attempts=True), "replica"),
-        (Protection(attempts=True, sends_once=True), "replica_else_snapshot"),
-        (Protection(attempts=True, sends_once=True, goes_back=True), "snapshot"),
+        (Protection(attempts=True, mode="replica_else_snapshot"), "replica"),
+        (Protection(attempts=True, goes_back=True), "snapshot"),
         (Protection(attempts=True, goes_back=True, mode="of a later release"), "snapshot"),
         (Protection(mode="quorum"), "quorum"),
     ],
