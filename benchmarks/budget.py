@@ -7,6 +7,8 @@ One script (`peers/deep_model.py`) runs on two ranks, under `gridctl launch` wit
 torchrun. A sleep fills its steps up to the given time. Once gridctl has settled, the jobs take turns.
 
 steps       the mean of the paired turns, with its standard error. It includes slots, and any snapshot.
+thread      the same for the processor time of rank 0's training thread alone
+slot        the steps between two slots
 saving      in addition, snapshots and checkpoints at their intervals, as the job has measured them
 with loss   both, and what one kill a day loses: half an interval, and a recovery that is timed at the end
 DCP         the same for a save's measured cost at its best interval, and a restart as long as the start-up
@@ -104,7 +106,8 @@ class Pair:
             rank = self.ranks()[0]
             cadence = (rank["replication"] or {}).get("cadence", {})
             is_followed = cadence.get("goes_back", False) == rank.get("goes_back", False)
-            is_settled = rank["costs"].get("snapshot_s") and is_followed and cadence == last
+            has_slots = rank["slot_steps"] or not cadence.get("slot_share")
+            is_settled = rank["costs"].get("snapshot_s") and is_followed and has_slots and cadence == last
             same, last = same + 1 if is_settled else 0, cadence
 
     def recovery_s(self) -> float:
@@ -143,6 +146,15 @@ def compare_turns(pair: Pair, steps: int, rounds: int) -> tuple[float, float, fl
     return added_share(times_s)
 
 
+def added_to_thread(pair: Pair, turn_s: float, rounds: int) -> float:
+    """Return the share of the last turns that gridctl has added to the training thread's own time."""
+    ours_s, bare_s = (
+        statistics.mean(map(float, (pair.folder / f"{name}.thread").read_text().split()[-rounds:]))
+        for name in ("ours", "bare")
+    )
+    return (ours_s - bare_s) / turn_s
+
+
 def added_share(times_s: dict[str, list[float]]) -> tuple[float, float, float]:
     """Like `compare_turns`, from the times of each job's turns."""
     turn_s = statistics.mean(times_s["bare"])
@@ -155,6 +167,8 @@ def measure(pair: Pair, wanted_s: float, rounds: int) -> str:
     steps = max(1, round(TURN_S / (pair.turn("bare", 2) / 2)))
     pair.settle(steps)
     turn_s, in_steps, error = compare_turns(pair, steps, rounds)
+    in_thread = added_to_thread(pair, turn_s, rounds)
+    slot_steps = pair.ranks()[0]["slot_steps"]
     pair.turn("bare", steps, "save")  # the first imports DCP, and makes its group
     save_s = statistics.median(pair.turn("bare", steps, "save") for _ in range(SAVES)) - turn_s
     theirs = math.sqrt(2 * max(save_s, 0.0) / DAY_S) + pair.startup_s / DAY_S
@@ -163,8 +177,8 @@ def measure(pair: Pair, wanted_s: float, rounds: int) -> str:
     saving = status.overhead.snapshots + status.overhead.checkpoints
     ours = in_steps + saving + (status.kill_loss.time_s / 2 + pair.recovery_s()) / DAY_S
     return (
-        f"{turn_s / steps:5.2f} s  {status.kill_loss.source:8}  {in_steps:+6.2%} ± {error:.2%}  {saving:6.2%}"
-        f"  {ours:9.2%}  {theirs:6.2%}"
+        f"{turn_s / steps:5.2f} s  {in_steps:+6.2%} ± {error:.2%}  {in_thread:+6.2%}  {slot_steps:4}"
+        f"  {saving:6.2%}  {ours:9.2%}  {theirs:6.2%}"
     )
 
 
@@ -175,7 +189,7 @@ def main() -> None:
     parser.add_argument("--steps-s", nargs="+", type=float, default=[0.1, 2.0])
     parser.add_argument("--rounds", type=int, default=24)
     options = parser.parse_args()
-    print("framework  layers  step     recovery  steps           saving  with loss     DCP")
+    print("framework  layers  step     steps           thread  slot  saving  with loss     DCP")
     for framework, layers, step_s in itertools.product(options.frameworks, options.layers, options.steps_s):
         with running_pair(framework, layers) as pair:
             print(f"{framework:10} {layers:6}  {measure(pair, step_s, options.rounds)}", flush=True)

@@ -18,8 +18,8 @@ _SAVING_SHARE_MIN = 0.4
 _SAVING_SHARE_MIN_GOING_BACK = 0.6
 #: The share of snapshots in a job with slots on one node, where they outlive no more than a slot does.
 _SNAPSHOT_SHARE_BESIDE_SLOTS = 0.1
-#: Slots may take this share of the budget.
-_SLOT_SHARE = 0.3
+#: Slots may take what the steps leave of this share of the budget, and at least half of it.
+_SLOT_SHARE = 0.6
 #: A rank reports its steps this often.
 _REPORT_S = 0.25
 #: Ranks differ only while a report is on its way, or a new rank has not begun a step. The first here counts.

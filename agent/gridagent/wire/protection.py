@@ -54,7 +54,7 @@ class Cadence(Message):
     overlaps: bool = False
     #: Once they have a snapshot, the ranks stop voting and keeping their steps repeatable.
     goes_back: bool = False
-    #: The share of the training time that slots may take. The ranks agree on the steps between them.
+    #: The share of the training time for slots and the work in each step. Slots get at least half of it.
     slot_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
     @property

@@ -73,14 +73,14 @@ def test_only_a_job_without_a_budget_keeps_its_votes(step_s):
 def test_snapshots_leave_their_share_to_slots_on_one_node_but_checkpoints_keep_theirs():
     def shares(slot_steps, node_count):
         protection = Protection(attempts=True, costs=Costs(snapshot_s=0.1), slot_steps=slot_steps)
-        ranks = [rank(n, protection=protection, step_s_median=1.0) for n in range(2)]
+        ranks = [rank(n, protection=protection, step_s_median=1.0) for n in range(3)]
         nodes = {f"n{n + 1}": {"ranks": ranks[n::node_count]} for n in range(node_count)}
         job = jobs(fleet(**nodes).values())[0]
         return [share(job, 0.01, goes_back=True) for share in (budget.snapshot_share, budget.saving_share)]
 
     assert shares(0, 1) == pytest.approx([0.0045, 0.0045])
     assert shares(3, 1) == pytest.approx([0.001, 0.0045])
-    assert shares(3, 2) == pytest.approx([0.0045, 0.0045])
+    assert shares(3, 3) == pytest.approx([0.0045, 0.0045])
 
 
 def test_a_written_interval_is_kept_and_an_operators_setting_is_left_alone():

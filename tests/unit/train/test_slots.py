@@ -381,3 +381,11 @@ def test_the_budget_chooses_the_steps_between_slots(make_rank, cost_s, step_s, s
     assert taken.wanted_steps(0.003, step_s) == steps
     taken.follow_agreement(steps)
     assert taken.wanted_steps(0.003, 1.1 * step_s) == steps, "noise changes nothing"
+
+
+@pytest.mark.parametrize(("guards_s", "steps"), [(0.0, 2), (0.002, 3), (0.05, 4)])
+def test_slots_get_what_the_steps_leave_of_their_share_but_at_least_half(make_rank, guards_s, steps):
+    taken = make_rank().slots
+    taken._costs_s.extend([0.0119] * 3)
+    taken._meter.costs = wire.Costs(guards_s=guards_s)
+    assert taken.wanted_steps(0.006, 1.0) == steps

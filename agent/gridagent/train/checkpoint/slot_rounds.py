@@ -26,7 +26,7 @@ from gridagent.train.transport import partial, splitting
 #: Rounds are about so far apart, or so many steps while the ranks measure what a slot costs.
 _APART_S, _SETTLING_STEPS = 5.0, 4
 #: A renewal finds what slots have missed. It may take this part of their share of the time.
-_RENEWAL_SHARE, _RENEWAL_S_MIN = 0.25, 10.0
+_RENEWAL_SHARE, _RENEWAL_S_MIN = 0.125, 10.0
 #: After so many renewals without the checksums of a neighbour, a rank stores all of its state.
 _WAITS_MAX = 4
 #: A store that does not answer holds up a step, so it is asked again only after so many.

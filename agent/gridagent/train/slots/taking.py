@@ -102,7 +102,9 @@ class Slots:
             return 0
         if not (self.cost_s and step_s):
             return max(1, self.steps)
-        steps = self.cost_s / (share * step_s)
+        costs = self._meter.costs
+        allowed_s = max(share * step_s - costs.step_s - costs.guards_s, share * step_s / 2)
+        steps = self.cost_s / allowed_s
         if self.steps and (self.steps - 1) / _DRIFT < steps <= self.steps * _DRIFT:
             return self.steps
         return math.ceil(steps)
