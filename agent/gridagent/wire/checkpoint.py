@@ -49,7 +49,7 @@ class Schedule(Message):
     data: Positive = 2  #: k: fragments needed to rebuild a chunk
     parity: Positive = 1  #: m: fragments that may be lost
     keep: Positive = 3  #: in each tier
-    #: Below the level `live`: the share of the training time that slots may take between the checkpoints.
+    #: Below the level `live`: as in `Cadence`.
     slot_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
 
