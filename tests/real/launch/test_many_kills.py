@@ -37,7 +37,9 @@ JOBS = {
 def test_kills_in_every_phase_and_in_recoveries_change_no_weight(machine, tmp_path, job, level) -> None:
     original, arguments, (old, new) = JOBS[job]
     assert old in original.read_text()
-    (script := tmp_path / "with_worker.py").write_text(original.read_text().replace(old, new))
+    # The digest "other" has the loader's position, which a session without an agent does not follow.
+    text = original.read_text().replace(old, new).replace("dumps(proof)", 'dumps(proof | {"other": ""})')
+    (script := tmp_path / "with_worker.py").write_text(text)
     chance = random.Random(f"{job} {level}")
     training = Training(machine.folder, script, 2)
     flags = ("--nproc-per-node=2", f"--protect={level}", "--keep-warm")
