@@ -40,6 +40,7 @@ def _compile(torch, target):
     includes = [torch / "include", torch / "include/torch/csrc/api/include", sysconfig.get_path("include")]
     command = ["g++", "-std=c++20", "-O1", "-shared", "-fPIC", "-fvisibility=hidden", HERE / "module.cpp"]
     command += [*(f"-isystem{path}" for path in includes), "-o", target]
+    command += ["-Wl,-soname,libcuda.so.1"]  # see driver.h
     subprocess.run([*command, f"-L{torch}/lib", "-lc10", "-ltorch_cpu", "-ltorch_python"], check=True)
 
 

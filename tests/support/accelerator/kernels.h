@@ -10,6 +10,7 @@
 
 #include <set>
 
+#include "driver.h"
 #include "streams.h"
 
 namespace sim {
@@ -59,7 +60,7 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   c10::DeviceIndex getCurrentDevice() const override { return current_device; }
   const at::Generator& getDefaultGenerator(c10::DeviceIndex index) const override { return generators[resolve(index)]; }
   at::Generator getNewGenerator(c10::DeviceIndex index) const override { return at::make_generator<Generator>(index); }
-  bool isPinnedPtr(const void* data) const override { return pinned_memory.owns(data); }
+  bool isPinnedPtr(const void* data) const override { return is_pinned(data); }
   c10::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
   void resizePrivateUse1Bytes(const c10::Storage& storage, size_t bytes) const override {
     const c10::DeviceGuard guard(storage.device());
@@ -98,13 +99,19 @@ inline const Tensor& resize(const Tensor& self, c10::IntArrayRef sizes, std::opt
 
 // Only pinned memory is read and written later than the call.
 inline Tensor copy(const Tensor& from, const Tensor& to, bool non_blocking) {
+  if (!to.numel()) return to;
   PlainDispatch plain;
   Queue& queue = current_queue((to.is_cpu() ? from : to).device());
-  auto pageable = [](const Tensor& tensor) { return tensor.is_cpu() && !pinned_memory.owns(tensor.storage().data()); };
+  auto pageable = [](const Tensor& tensor) { return tensor.is_cpu() && !is_pinned(tensor.storage().data()); };
   const bool between_devices = !from.is_cpu() && !to.is_cpu() && from.device() != to.device();
   if (between_devices) current_queue(from.device()).synchronize();
   const Tensor source = pageable(from) ? on_host(from).clone() : on_host(from);
-  queue.launch([source = source.expand(to.sizes()), target = on_host(to)] { target.copy_(source); });
+  const bool is_registered = to.is_cpu() && registered_memory.contains(to.data_ptr());
+  launch_gate_of_copy(queue, from.data_ptr());
+  queue.launch([source = source.expand(to.sizes()), target = on_host(to), is_registered] {
+    TORCH_CHECK(!is_registered || !target.numel() || registered_memory.contains(target.data_ptr()), "a copy's memory was unregistered");
+    target.copy_(source);
+  });
   if (pageable(to) || between_devices || (!non_blocking && from.device() != to.device())) queue.synchronize();
   return to;
 }
@@ -201,6 +208,7 @@ inline void launch(const c10::OperatorHandle& op, Stack* stack) {
   const auto* alias = schema.returns().empty() ? nullptr : schema.returns()[0].alias_info();
   if ((alias && !alias->isWrite()) || schema.name() == "aten::set_" || schema.name() == "aten::is_set_to")
     return op.redispatchBoxed(kCpuKeys, stack);  // these touch no data
+  raise_last_error();
   const Stack arguments = torch::jit::pop(*stack, schema.arguments().size());
   const auto device = common_device(schema, arguments);
   PlainDispatch plain;

@@ -22,6 +22,19 @@ PYBIND11_MODULE(_simulated_gpu, module) {
   module.def("sleep", [](int64_t cycles) {
     current_queue({kType, current_device}).launch([=] { std::this_thread::sleep_for(cycles * 1ns); });
   });
+  module.def("host_register", [](uintptr_t start, size_t bytes, unsigned) { return registered_memory.add(start, bytes); });
+  module.def("host_unregister", [](uintptr_t start) { return registered_memory.remove(start); });
+  py::class_<Gate, std::shared_ptr<Gate>>(module, "Gate")
+      .def(py::init([](double patience_s, uintptr_t before_copy_from) {
+             auto gate = std::make_shared<Gate>();
+             gate->patience = patience_s * 1s;
+             std::lock_guard lock(gates_mutex);
+             if (before_copy_from) gates_of_copies[reinterpret_cast<void*>(before_copy_from)] = gate;
+             else current_queue({kType, current_device}).launch([gate] { gate->pass(); });
+             return gate;
+           }),
+           py::arg("patience_s"), py::arg("before_copy_from") = 0)
+      .def("open", &Gate::open);
 
   py::class_<Nccl, c10d::Backend, c10::intrusive_ptr<Nccl>> nccl(module, kRewritten ? "ProcessGroupNCCL2" : "ProcessGroupNCCL");
   py::class_<Nccl::Options, c10d::Backend::Options, c10::intrusive_ptr<Nccl::Options>> options(nccl, "Options", py::dynamic_attr());

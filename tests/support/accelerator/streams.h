@@ -6,6 +6,7 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <c10/util/env.h>
 
+#include <algorithm>
 #include <condition_variable>
 #include <deque>
 #include <thread>
@@ -120,30 +121,41 @@ class Queue {
   std::string error_;  // of the first kernel that failed; it never clears
 };
 
+struct Event {
+  using Clock = std::chrono::steady_clock;
+
+  explicit Event(Queue& on) : queue(&on), position(on.position()) {}
+  bool query() const { return queue->reached(position) && std::ranges::all_of(others, &Event::query); }
+  void wait() const {
+    queue->wait(position);
+    for (const auto& other : others) other.wait();
+  }
+  void block(Queue& other) const {
+    if ((&other != queue || !others.empty()) && !query()) other.launch([*this] { wait(); });
+  }
+
+  Queue* queue;
+  uint64_t position;
+  std::vector<Event> others;                    // if it was recorded for a whole context
+  std::shared_ptr<Clock::time_point> fired_at;  // if it was made with timing
+};
+
 inline std::atomic<Queue*> queues[kDevices][kPoolStreams + 1];
+inline std::mutex queues_mutex;
+inline std::vector<Event> awaited_by_context[kDevices];  // also by streams that have not been used yet
 
 inline Queue& queue_of(c10::DeviceIndex device, c10::StreamId stream) {
-  static std::mutex mutex;
-  std::lock_guard lock(mutex);
+  std::lock_guard lock(queues_mutex);
   contexts |= 1u << device;
-  if (!queues[device][stream]) queues[device][stream] = new Queue;
+  if (!queues[device][stream]) {
+    queues[device][stream] = new Queue;
+    for (const auto& event : awaited_by_context[device]) event.block(*queues[device][stream]);
+  }
   return *queues[device][stream];
 }
 
 inline Queue& queue_of(c10::Stream stream) { return queue_of(stream.device_index(), stream.id()); }
 inline Queue& current_queue(c10::Device device) { return queue_of(device.index(), current_streams[device.index()]); }
-
-struct Event {
-  explicit Event(Queue& on) : queue(&on), position(on.position()) {}
-  bool query() const { return queue->reached(position); }
-  void wait() const { queue->wait(position); }
-  void block(Queue& other) const {
-    if (&other != queue && !query()) other.launch([*this] { wait(); });
-  }
-
-  Queue* queue;
-  uint64_t position;
-};
 
 struct Guard final : c10::impl::DeviceGuardImplInterface {
   using Device = c10::Device;
@@ -180,8 +192,17 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   bool queryStream(const Stream& on) const override { return Event(queue_of(on)).query(); }
   void synchronizeStream(const Stream& on) const override { queue_of(on).synchronize(); }
 
-  void record(void** event, const Stream& on, c10::DeviceIndex, c10::EventFlag) const override {
+  void record(void** event, const Stream& on, c10::DeviceIndex, c10::EventFlag flag) const override {
+    std::shared_ptr<Event::Clock::time_point> fired_at;
+    if (flag == c10::EventFlag::BACKEND_DEFAULT) {
+      fired_at = std::make_shared<Event::Clock::time_point>();
+      queue_of(on).launch([fired_at] { *fired_at = Event::Clock::now(); });
+    }
     delete as_event(std::exchange(*event, new Event(queue_of(on))));
+    as_event(*event)->fired_at = fired_at;
+  }
+  double elapsedTime(void* first, void* second, c10::DeviceIndex) const override {
+    return std::chrono::duration<double, std::milli>(*as_event(second)->fired_at - *as_event(first)->fired_at).count();
   }
   void destroyEvent(void* event, c10::DeviceIndex) const noexcept override { delete as_event(event); }
   bool queryEvent(void* event) const override {

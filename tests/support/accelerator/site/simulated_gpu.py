@@ -114,6 +114,10 @@ def stream(chosen):
         set_stream(before)
 
 
+def cudart():
+    return SimpleNamespace(cudaHostRegister=native.host_register, cudaHostUnregister=native.host_unregister)
+
+
 def is_current_stream_capturing():
     return False
 
