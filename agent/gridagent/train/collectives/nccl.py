@@ -144,6 +144,12 @@ def first_error(inners: Iterable[Any]) -> str:
     return ""
 
 
+def has_own_group_failed() -> bool:
+    """Return whether torch's watchdog has found an error in one of torch's own groups. Before 2.7: False."""
+    can_tell = hasattr(getattr(dist, "ProcessGroupNCCL", None), "get_error")
+    return can_tell and bool(first_error(list(dist.distributed_c10d._world.pg_map)))
+
+
 def abort(inners: Iterable[Any]) -> None:
     """Abort the groups' communicators, which ends their kernels and frees their device memory."""
 

@@ -8,7 +8,10 @@ Without a bound device, as in a CPU job on a GPU node, nothing here touches an a
 """
 
 import contextlib
+import ctypes
 import functools
+import os
+import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -16,6 +19,8 @@ import torch
 from torch import Tensor
 
 _PREFETCHED = "_gridagent_prefetched"
+#: cudaHostRegisterPortable: the memory is pinned for every device.
+_PORTABLE = 1
 _bound: torch.device | None = None
 
 
@@ -99,6 +104,23 @@ def record_event() -> torch.Event | None:
     return _stream_of(_bound).record_event() if _bound else None
 
 
+def new_event(*, is_timed: bool = False) -> torch.Event:
+    """Like `record_event`, but of the same class in every torch. Only for a rank that has a device."""
+    with selected():
+        event = torch.Event(_bound, enable_timing=is_timed)
+        event.record()
+    return event
+
+
+def sleep_until_idle() -> None:
+    """Like `synchronize`, but leave the core to others meanwhile: CUDA's usual wait spins."""
+    if _bound:
+        with selected():
+            event = torch.get_device_module(_bound).Event(blocking=True)
+            event.record()
+            event.synchronize()
+
+
 def synchronize() -> None:
     """Wait until the calling thread's stream has run its work. Other streams are not waited for."""
     if _bound:
@@ -116,6 +138,66 @@ def follow(streams: Iterable[torch.Stream]) -> None:
     for stream in streams:
         if stream.device == _bound and not is_capturing():
             _stream_of(_bound).wait_stream(stream)
+
+
+def gather_streams() -> bool:
+    """Make the calling thread's stream wait for what all streams have been given, also unknown ones.
+
+    Returns whether the device sees to that. With a driver that cannot, the host has waited.
+    """
+    if _call_for_context("cuCtxRecordEvent", event := new_event()):
+        with selected():
+            event.wait()
+        return True
+    synchronize_all()
+    return False
+
+
+def hold_streams(event: torch.Event) -> None:
+    """Make all later work of all streams wait for a `new_event`. If the driver cannot, the host waits."""
+    if not _call_for_context("cuCtxWaitEvent", event):
+        event.synchronize()
+
+
+def _call_for_context(name: str, event: torch.Event) -> bool:
+    """Call a function that NVIDIA's driver has since CUDA 12.5, and torch lacks. Return whether it worked."""
+    driver = _nvidia_driver()
+    if not hasattr(driver, name):
+        return False
+    context = ctypes.c_void_p()
+    with selected():
+        if driver.cuCtxGetCurrent(ctypes.byref(context)) or not context:
+            return False
+        return not getattr(driver, name)(context, ctypes.c_void_p(event.event_id))
+
+
+@functools.cache
+def _nvidia_driver() -> Any:
+    """Return the driver's library if torch has loaded it, or None."""
+    try:
+        return ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+    except OSError:
+        return None
+
+
+def has_pinned(tensors: Iterable[Tensor]) -> bool:
+    """Return whether one of these is in host memory to which a queued copy may still write."""
+    return _bound is not None and any(tensor.is_cpu and tensor.is_pinned() for tensor in tensors)
+
+
+def wait_for_pinned(tensors: Iterable[Tensor]) -> None:
+    """Wait for the device if the host could otherwise read one of these too early."""
+    if has_pinned(tensors):
+        synchronize_all()
+
+
+def keep_for_stream(tensors: Iterable[Tensor]) -> None:
+    """If the memory of these is freed, let nothing reuse it before the calling thread's stream is done."""
+    if _bound:
+        stream = _stream_of(_bound)
+        for tensor in tensors:
+            if tensor.device == _bound:
+                tensor.record_stream(stream)
 
 
 @contextlib.contextmanager
@@ -179,3 +261,32 @@ def pinned(size_bytes: int) -> Tensor:
     """Return host bytes that the device copies to and from directly. Pinning is slow: reuse them."""
     with selected():
         return torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=_bound is not None)
+
+
+def pin(address: int, size_bytes: int) -> bool:
+    """Pin host memory that is mapped already, and return whether that worked. `unpin` it before it is freed.
+
+    A forked process inherits the mapping and not the pin, so it must not call `unpin`.
+    """
+    return _call_runtime("cudaHostRegister", address, size_bytes, _PORTABLE)
+
+
+def unpin(address: int) -> None:
+    """Undo `pin`. No queued copy may use the memory any more."""
+    _call_runtime("cudaHostUnregister", address)
+
+
+def _call_runtime(name: str, *arguments: int) -> bool:
+    """Call CUDA's runtime in a new thread: an error stays in its thread, whose next kernel raises it."""
+    if _bound is None or not hasattr(own := torch.get_device_module(_bound), "cudart"):
+        return False
+    statuses = []
+
+    def call() -> None:
+        with contextlib.suppress(RuntimeError), selected():
+            statuses.append(int(getattr(own.cudart(), name)(*arguments)))
+
+    thread = threading.Thread(target=call, name="gridagent-pin", daemon=True)
+    thread.start()
+    thread.join()
+    return statuses == [0]

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Callable
 
+from gridagent.train.common import device
 from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.step.eligibility import wrapper_optimizer
@@ -12,26 +13,36 @@ class Overlap:
     """One hook on each optimizer, for all who copy. For the training thread."""
 
     def __init__(self, state: RankState) -> None:
-        self.waits: list[Callable[[], None]] = []  #: each returns once its copy has ended
+        self.waits: list[Callable[[], None]] = []  #: after each, no write can overtake its copy
         self._state = state
         self._is_possible: bool | None = None  #: None until the optimizers have our hooks
+        self._has_seen_update = False
         self._hooks = contextlib.ExitStack()
 
     def is_possible(self) -> bool:
-        """An engine, or a wrapper around the optimizer, may write its state before any hook is called."""
+        """An engine, or a wrapper around the optimizer, may write its state before any hook is called.
+
+        So does a CUDA graph that holds the update. On a device, a hook must therefore have been called.
+        """
         if self._is_possible is None:
             self._is_possible = not (self._state.engines or wrapper_optimizer(self._state))
-            hook = ErrorBoundary("wait for a copy of the state").around(self.wait)
+            hook = ErrorBoundary("wait for a copy of the state").around(self._before_update)
             for optimizer in self._state.optimizers.values() if self._is_possible else ():
                 self._hooks.enter_context(optimizer.register_step_pre_hook(hook))
-        return self._is_possible
+        return self._is_possible and (self._has_seen_update or device.current() is None)
+
+    def _before_update(self) -> None:
+        self._has_seen_update = True
+        if device.current() and device.is_capturing():
+            self.rule_out()
+        self.wait()
 
     def rule_out(self) -> None:
         """Note that a copy was torn all the same. May be called from any thread."""
         self._is_possible = False
 
     def wait(self) -> None:
-        """Wait until no copy reads the live state any more."""
+        """Let no later write to the live state overtake a copy."""
         for wait in self.waits:
             wait()
 

@@ -6,7 +6,7 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from io import FileIO
 from operator import attrgetter
 
@@ -19,6 +19,7 @@ from gridagent.common.local.slot_memory import HEADER_BYTES, SLOT_COUNT, Header,
 from gridagent.train.common import device
 from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.slots import slot_format
+from gridagent.train.slots.device_copy import DeviceCopy, Stalls
 from gridagent.train.slots.slot_format import Common, Record
 from gridagent.train.transport import partial
 from gridagent.train.transport.splitting import Split
@@ -109,6 +110,7 @@ class SlotRing:
         self.is_filled = False  #: the common part is written
         self.trouble: Exception | None = None  #: of a copy beside a step
         self.copy_s = 0.0  #: the processor time of the last such copy
+        self.stalls = Stalls()  #: stays empty on the CPU
         self._map = mmap.mmap(file.fileno(), layout.size_bytes)
         try:
             _allocate(file, layout.size_bytes)
@@ -116,6 +118,7 @@ class SlotRing:
             self._map.madvise(mmap.MADV_REMOVE)
             raise
         memory = memoryview(self._map)
+        self._address = torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
         self.header = Header(memory)
         self._common = memory[HEADER_BYTES : layout.start_bytes(0)]
         self._slots = [
@@ -126,14 +129,29 @@ class SlotRing:
             for slot in self._slots
         ]
         self._next = 0
+        self._device_copy: DeviceCopy | None = None  #: the last one, until an update has been held for it
         self._copies: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._is_idle = threading.Event()
         self._is_idle.set()
         threading.Thread(target=self._run_copies, name="gridagent-slots", daemon=True).start()
+        # Last, so that no error leaves it pinned. A fork is harmless, since shared pages are never copied.
+        self.is_pinned = device.pin(self._address, layout.size_bytes)
+
+    def at_boundary(self) -> contextlib.AbstractContextManager[None]:
+        """Enclose the reading of the state, and its `write`."""
+        return self._at_boundary_of_device() if device.current() else contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def _at_boundary_of_device(self) -> Iterator[None]:
+        self.stalls.begin_slot()
+        with self.stalls:
+            device.gather_streams()  # a side stream of the script may still write, for instance an EMA
+            yield
 
     def fill_common(self, residents: Sequence[Tensor]) -> None:
         """Write what all slots share."""
         layout = self.layout
+        device.wait_for_pinned(residents)
         places = [slot_format.tensor_at(self._common, placed) for placed in layout.common.frozen]
         _copy(places, [residents[at] for at in layout.frozen])
         self.header.common_bytes = slot_format.finish(self._common, layout.common, layout.frozen_bytes)
@@ -156,41 +174,54 @@ class SlotRing:
             step: The steps that are done.
             residents: From `QuickInventory.read`, as are `others`.
             others: See there.
-            overlaps: The moments may be copied beside the next step. Call `wait` before its update.
+            overlaps: The moments may be copied beside the next step. Call `hold_update` before its update.
             is_sound: Asked after the copy: whether the work behind this state is known to have succeeded.
         """
         self.wait()
         layout, index = self.layout, self._next
         part, places = self._slots[index], self._places[index]
         self.header.clear(index)
-        placed, end_bytes = slot_format.write_entries(part, others, layout.residents_bytes)
+        placed, end_bytes, left = _write_host_entries(part, others, layout.residents_bytes)
         size_bytes = slot_format.finish(part, Record(generation, step, time.time(), placed), end_bytes)
         slot = Slot(step, generation, layout.start_bytes(index), size_bytes)
-        count = len(layout.at_boundary)
-        _copy(places[:count], list(map(residents.__getitem__, layout.at_boundary)))
+        tensors = list(map(residents.__getitem__, layout.at_boundary))
         moments = list(map(residents.__getitem__, layout.moments))
-        versions = list(map(_version, moments))
-        boundary = device.record_event()
+        is_beside = overlaps and layout.moments_bytes >= _BESIDE_BYTES_MIN
+        if device.current():
+            places = [slot_format.tensor_at(part, one) for one in placed[len(placed) - len(left) :]] + places
+            now, later = (left + tensors, moments) if is_beside else (left + tensors + moments, [])
+            copy = DeviceCopy(places, now, later, is_pinned=self.is_pinned)
+            self._device_copy = copy if is_beside else None
+            finish = copy.finish
+        else:
+            finish = _begin_host_copy(places, tensors, moments)
         self._next = (index + 1) % SLOT_COUNT
 
-        def copy_moments() -> None:
-            with device.after(boundary, "slots"):
-                _copy(places[count:], moments)
-            if list(map(_version, moments)) == versions and is_sound():
+        def commit() -> None:
+            if finish() and is_sound():
                 self.header.commit(index, slot)
 
-        if overlaps and layout.moments_bytes >= _BESIDE_BYTES_MIN:
+        if is_beside or device.current():
             self._is_idle.clear()
-            self._copies.put(copy_moments)
+            self._copies.put(commit)
         else:
-            copy_moments()
+            commit()
 
     @property
     def is_copying(self) -> bool:
         return not self._is_idle.is_set()
 
+    def hold_update(self) -> None:
+        """Let no later write to the rank's tensors overtake a copy. On a device, the host does not wait."""
+        if device.current() is None or device.is_capturing():
+            self.wait()
+        elif (copy := self._device_copy) is not None:
+            with self.stalls:
+                copy.hold_update()
+            self._device_copy = None
+
     def wait(self) -> None:
-        """Wait until no copy reads the rank's tensors any more."""
+        """Wait until the last slot is committed or discarded, and no copy reads the rank's tensors."""
         self._is_idle.wait()
 
     def clear(self) -> None:
@@ -203,6 +234,9 @@ class SlotRing:
         """Free the memory, although the agent and forked loader workers may still have it open."""
         self.clear()
         self._copies.put(None)
+        if self.is_pinned:
+            self.is_pinned = False
+            device.unpin(self._address)  # pinned pages would stay taken
         with contextlib.suppress(OSError):
             self._map.madvise(mmap.MADV_REMOVE)
 
@@ -225,6 +259,36 @@ def _allocate(file: FileIO, size_bytes: int) -> None:
         count_bytes = min(STEP_BYTES, size_bytes - start_bytes)
         os.posix_fallocate(file.fileno(), start_bytes, count_bytes)
         claim.filled(count_bytes)
+
+
+def _write_host_entries(
+    part: memoryview, entries: Sequence[StateEntry], start_bytes: int
+) -> tuple[list[slot_format.Placed], int, list[Tensor]]:
+    """Like `write_entries`, but return a device's tensors instead of waiting for each. They come last."""
+    if device.current() is None:
+        return *slot_format.write_entries(part, entries, start_bytes), []
+    tensors = {entry.name: entry.data for entry in entries if isinstance(entry.data, Tensor)}
+    device.wait_for_pinned(tensors.values())
+    left = {name: tensor for name, tensor in tensors.items() if not tensor.is_cpu}
+    on_host = [entry for entry in entries if entry.name not in left]
+    placed, end_bytes = slot_format.write_entries(part, on_host, start_bytes)
+    later, end_bytes = slot_format.place((entry for entry in entries if entry.name in left), end_bytes)
+    return placed + later, end_bytes, list(left.values())
+
+
+def _begin_host_copy(
+    places: list[Tensor], tensors: list[Tensor], moments: list[Tensor]
+) -> Callable[[], bool]:
+    """Copy `tensors`. Return a function that copies the moments, and tells whether they are whole."""
+    count = len(tensors)
+    _copy(places[:count], tensors)
+    versions = list(map(_version, moments))
+
+    def finish() -> bool:
+        _copy(places[count:], moments)
+        return list(map(_version, moments)) == versions
+
+    return finish
 
 
 def _copy(places: list[Tensor], tensors: list[Tensor]) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gridagent.train.common import device
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.modules import unwrap
@@ -36,11 +37,14 @@ class Peek:
         on_device = [value for value, data in found if not data.is_cpu]
         self._on_device = on_device[:: -(-len(on_device) // _ON_DEVICE_MAX) or 1]
         self._on_host = [value for value, _ in on_host]
+        self._has_pinned = device.has_pinned(data for _, data in on_host)
         self._addresses = self._read_addresses()
         self._views = list(_views_of([data for _, data in on_host]))
         self._first = self._read()
 
     def has_changed(self) -> bool:
+        if self._has_pinned:
+            device.synchronize_all()
         # The views do not keep their memory, which the script may have replaced or freed.
         return self._read_addresses() != self._addresses or self._read() != self._first
 
