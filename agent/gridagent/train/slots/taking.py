@@ -24,6 +24,7 @@ from torch import Tensor
 from gridagent import wire
 from gridagent.common.host.memory import limit_and_free_bytes
 from gridagent.common.local.agent_link import LinkError
+from gridagent.train.collectives import nccl
 from gridagent.train.common import device, trace
 from gridagent.train.common.costs import CostMeter, Stopwatch
 from gridagent.train.common.guard import ErrorBoundary
@@ -211,20 +212,25 @@ class Slots:
                 with self.guard:
                     self._clear_if_missed()
             return
-        if self._written > _UNCOUNTED:
-            self._costs_s.append(self._write_s + (self._waits.total_s if _has_idle_core() else ring.copy_s))
-        self._waits = Stopwatch()
-        # On busy cores, the time that passes is mostly that of other processes. A device's work is our own.
-        now_s = time.perf_counter if device.current() else time.thread_time
         with self.guard:
-            device.synchronize_all()  # a side stream of the script may still write, for instance an EMA
-            began_s = now_s()
+            self._count_cost(ring)
+            began_s = time.thread_time()  # on busy cores, the time that passes is mostly that of others
             try:
-                self._write(basis, ring)
+                with ring.at_boundary():
+                    self._write(basis, ring)
             except (StructureChanged, NoRoom) as error:
                 trace.info("slots wait for a basis: %r", error)
                 self._basis = None
-            self._write_s = now_s() - began_s
+            self._write_s = time.thread_time() - began_s
+
+    def _count_cost(self, ring: SlotRing) -> None:
+        stalls_s = ring.stalls.take_s()
+        if self._written > _UNCOUNTED and device.current():  # its stalls include our own time
+            beside_s = 0.0 if _has_idle_core() else ring.copy_s
+            self._costs_s.extend(stall_s + beside_s for stall_s in stalls_s)
+        elif self._written > _UNCOUNTED:
+            self._costs_s.append(self._write_s + (self._waits.total_s if _has_idle_core() else ring.copy_s))
+        self._waits = Stopwatch()
 
     def _write(self, basis: _Basis, ring: SlotRing) -> None:
         runtime = self._runtime
@@ -248,14 +254,18 @@ class Slots:
 
     def _is_sound(self) -> bool:
         """On a device, the kernels behind an aborted collective run on, and compute garbage."""
+        if device.current() is None:
+            return True
+        if not self._runtime.is_live:
+            return not nccl.has_own_group_failed()
         failures = self._runtime.registry.failures
-        return device.current() is None or failures is None or not failures.failure
+        return failures is None or not failures.failure
 
     def wait(self) -> None:
-        """Wait until no slot reads the live state any more."""
+        """Let no later write to the live state overtake a slot's copy."""
         if (ring := self._ring) is not None and ring.is_copying:
             with self._waits:
-                ring.wait()
+                ring.hold_update()
 
     def step_aborted(self) -> None:
         """Look for what the slots may have missed. The dead rank's script has most likely done the same."""
@@ -302,7 +312,9 @@ class Slots:
         if self._allocating is not None:
             self._allocating.join()
             self._allocating = None
-        self.wait()
+        if (ring := self._ring) is not None:
+            with self._waits:
+                ring.wait()
 
     def _give_up(self, why: str) -> None:
         self.why_not = why
