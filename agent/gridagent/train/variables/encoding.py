@@ -339,6 +339,8 @@ class Encoder:
         if not (data.is_cpu or self._has_waited):  # a prefetcher may still be uploading it
             self._has_waited = True
             device.follow(self._index.streams.values())
+        if self._limits is WHOLE:
+            device.wait_for_pinned((data,))
         layout = arrays.layout_of(value, data)
         if not is_old and (view := self._view(value, data)):
             return [layout, VIEW, view]
