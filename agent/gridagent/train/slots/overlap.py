@@ -32,9 +32,9 @@ class Overlap:
         return self._is_possible and (self._has_seen_update or device.current() is None)
 
     def _before_update(self) -> None:
-        self._has_seen_update = True
         if device.current() and device.is_capturing():
             self.rule_out()
+        self._has_seen_update = True
         self.wait()
 
     def rule_out(self) -> None:
