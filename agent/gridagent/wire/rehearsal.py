@@ -41,6 +41,20 @@ def is_rehearsal(job: object) -> bool:
     return isinstance(job, str) and bool(_JOB.match(job))
 
 
+class SlotCost(Message):
+    """What a slot has cost a small model on one device."""
+
+    state: str  #: exact, differs or unmeasured
+    device: str = ""
+    text: str = ""  #: the first entry that differs, or why nothing was measured
+    state_bytes: int = 0
+    cost_s: float = 0.0  #: on a GPU, for which training's stream stalls; else, of the training thread
+    step_s: float = 0.0
+    step_with_slot_s: float = 0.0
+    is_pinned: bool | None = None  #: None on the CPU
+    host_waits: bool = False  #: for the GPU, since the memory is not pinned or the driver is too old
+
+
 class Program(Message):
     """What the ranks run."""
 

@@ -35,11 +35,11 @@ class Gpus:
         if not self.simulated:
             pytest.skip("needs a fault or a probe that only the simulated accelerator has")
 
-    def run(self, folder, case, world=1, **env):
-        """Run a function of jobs/device_cases.py on `world` ranks. Return each one's (status, output)."""
+    def run(self, folder, case, world=1, script="device_cases.py", **env):
+        """Run a function of a script in jobs/ on `world` ranks. Return each one's (status, output)."""
         self.need(world)
         (folder / "agent.toml").write_text('node = "n1"\nlisten = "127.0.0.1:0"\n')
-        argv = ["exec", "--home", str(folder), "--", sys.executable, str(JOBS / "device_cases.py"), case]
+        argv = ["exec", "--home", str(folder), "--", sys.executable, str(JOBS / script), case]
         env |= {"WORLD_SIZE": str(world), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         env |= {"FORKSERVER_NO_AGENT": "1", "TORCH_FR_DUMP_TEMP_FILE": str(folder / "trace-"), **self.env}
         logs = [folder / f"{rank}.log" for rank in range(world)]
