@@ -34,7 +34,7 @@ def run_ranks(argv: Sequence[str], env: Mapping[str, str], deadline_s: float) ->
         for rank, log in enumerate(logs):
             own = {**env, "RANK": str(rank), "MASTER_PORT": port}
             ranks.append(subprocess.Popen(argv, env=own, stdout=log, stderr=subprocess.DEVNULL))
-            stack.callback(_end, ranks[-1])
+            stack.callback(end_process, ranks[-1])
         while not any(statuses := [rank.poll() for rank in ranks]) and None in statuses:
             if time.monotonic() > until_s:
                 return "hung", f"no answer within {deadline_s:g} s"
@@ -47,7 +47,8 @@ def run_ranks(argv: Sequence[str], env: Mapping[str, str], deadline_s: float) ->
     return "holds", last
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def end_process(process: "subprocess.Popen[bytes]") -> None:
+    """Kill a process that uses a GPU."""
     process.kill()
     with contextlib.suppress(subprocess.TimeoutExpired):  # it may hang in the driver
         process.wait(10)

@@ -45,6 +45,7 @@ from gridctl.model.recovery.rehearsals import (
     Preview,
     Rehearsal,
     RehearsalRequest,
+    slot_line,
 )
 
 if TYPE_CHECKING:
@@ -205,6 +206,7 @@ def _confirm(change: Change, preview: Preview) -> Gate:
 def _run_locally(change: Change, request: RehearsalRequest) -> Rehearsal:
     from gridctl.demo.assumptions import check_assumptions
     from gridctl.demo.rehearsal import divide, find_gpus, local_controller, require_script
+    from gridctl.demo.slot_costs import measure_slots
     from gridctl.runbook.rehearsal import outline
 
     nodes, machine = divide(gpus := find_gpus()), socket.gethostname()
@@ -215,8 +217,11 @@ def _run_locally(change: Change, request: RehearsalRequest) -> Rehearsal:
     for result in check_assumptions([gpu.name for gpu in gpus[:2]], request.program.env) if gpus else ():
         print_notice(f"assumption {len(results) + 1} of {len(ASSUMPTIONS)} {result.line}")
         results.append(result)
+    slots = measure_slots([gpu.name for gpu in gpus], request.program.env)
+    for cost in slots:
+        print_notice(f"slot on {slot_line(cost)}")
     with local_controller(nodes, request.program) as client:
-        return replace(_run(client, request, gate), local=machine).with_assumptions(results)
+        return replace(_run(client, request, gate), local=machine).with_assumptions(results).with_slots(slots)
 
 
 def _check_report(path: Path | None) -> None:

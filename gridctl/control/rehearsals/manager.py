@@ -140,7 +140,8 @@ class RehearsalManager:
     def record(self, rehearsal: Rehearsal) -> Rehearsal:
         """Journal the result of `gridctl rehearse --local`, which had a controller of its own."""
         self._fleet.checks.may_act()
-        ended = rehearsal.state in ("stopped", verdict(rehearsal.trials)[0])
+        # An assumption or a slot may have failed it, although all trials have passed.
+        ended = rehearsal.state in ("stopped", "failed", verdict(rehearsal.trials)[0])
         if not (rehearsal.local and ended) or rehearsal.id in self._known:
             raise Refused("bad-request", "only the result of a local rehearsal can be recorded, and once")
         self._journal(rehearsal)

@@ -6,8 +6,9 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from gridagent.wire.rehearsal import Program, is_rehearsal
+from gridagent.wire.rehearsal import Program, SlotCost, is_rehearsal
 from gridctl.model.cluster.hostlist import compress
+from gridctl.model.display.units import amount, size
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate
 
@@ -100,6 +101,23 @@ class AssumptionResult(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.state}: {self.text}" + (f" ({self.found})" if self.found else "")
 
 
+def slot_line(cost: SlotCost) -> str:
+    """Say what a slot has cost on a device, and whether it was right."""
+    if cost.state == "unmeasured":
+        return f"{cost.device}: not measured: {cost.text}"
+    parts = [
+        "identical to the state" if cost.state == "exact" else f"differs from the state in {cost.text}",
+        f"{size(cost.state_bytes)} hold training up for {amount(cost.cost_s * 1e3)} ms",
+        f"a step takes {amount(cost.step_with_slot_s * 1e3)} ms with a slot,"
+        f" and {amount(cost.step_s * 1e3)} ms without",
+    ]
+    if cost.is_pinned is False:
+        parts.append("the host waits, because the memory cannot be pinned")
+    elif cost.is_pinned and cost.host_waits:
+        parts.append("the host waits, because the driver cannot order all streams")
+    return f"{cost.device}: {'; '.join(parts)}"
+
+
 class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
     """GET /v1/rehearsal/ID"""
 
@@ -122,6 +140,15 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
     settings: list[str] = []  #: what is missing for a reproducible job
     notes: list[str] = []
     assumptions: list[AssumptionResult] = []  #: checked only by --local, on GPUs
+    slots: list[SlotCost] = []  #: measured only by --local
+
+    def with_slots(self, costs: list[SlotCost]) -> "Rehearsal":
+        """Return it with these results. It has not passed if a slot differs from the state."""
+        wrong = next((one for one in costs if one.state == "differs"), None)
+        if wrong is None or self.state not in ("passed", "inconclusive"):
+            return replace(self, slots=costs)
+        text = f"a slot on {wrong.device} differs from the state in {wrong.text}"
+        return replace(self, slots=costs, state="failed", text=text)
 
     def with_assumptions(self, results: list[AssumptionResult]) -> "Rehearsal":
         """Return it with these results. It has not passed if handovers need one that does not hold."""
@@ -152,6 +179,7 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
             *(("ran on", str(combination)) for combination in self.combinations),
             ("backend", self.facts.get("backend", "")),
             *(("assumption", one.line) for one in self.assumptions),
+            *(("slot", slot_line(one)) for one in self.slots),
             *(("note", note) for note in self.notes),
             *(("to be reproducible", setting) for setting in self.settings),
         ]

@@ -335,6 +335,7 @@ def test_a_local_rehearsal_of_fsdp_is_journaled(fleet: SwapFleet) -> None:
     found = report(fleet.root, *command, TMPDIR=str(fleet.out), CUDA_VISIBLE_DEVICES="")
     assert "hot standby" in found["trials"][4]["text"]
     assert "CPU with gloo" in found["notes"][0]
+    assert [(one["device"], one["state"]) for one in found["slots"]] == [("CPU", "exact")]
     assert data(fleet.root, "rehearsals")[-1] == found
     assert json.loads((fleet.root / f"{found['id']}.json").read_text())["state"] == "passed"
     assert processes(fleet.out, "GRIDCTL_DEMO") == list(fleet.out.glob("gridctl-*")) == []

@@ -39,5 +39,6 @@ def test_it_passes_with_nothing_but_torch(gpus, tmp_path, count, ranks_per_node)
     assert (found["ranks_per_node"], found["facts"]["NCCL_ALGO"]) == (ranks_per_node, "Ring")
     assert not [text for text in found["settings"] if "NCCL_ALGO" in text]
     assert {one["state"] for one in found["assumptions"] if one["is_needed"]} == {"holds"}
+    assert [(one["state"], one["is_pinned"]) for one in found["slots"]] == [("exact", True)] * count
     report = (tmp_path / f"{found['id']}.json").read_text()
     assert (json.loads(report)["state"], found["local"] in report) == ("passed", False)
