@@ -80,6 +80,8 @@ class StartUp:
             has_session = may_train or os.environ.get(FRAMEWORK) == SESSION
             if has_session and os.environ.get(LEVEL, LIVE) == LIVE:
                 self.reads.begin()
+            if has_session:
+                _note_opened_files(folder)
             if (is_rank or (folder and os.path.exists(self._mark(folder)))) and _has_state(folder):
                 self._guard(folder)
                 self._continues = bool(folder)
@@ -113,6 +115,7 @@ class StartUp:
         self._continues = False
         self._plain_loop = None
         if folder := os.environ.get(SAVES_FOLDER):
+            _note_opened_files(folder)
             self._start_up_in(folder).replay()
 
     @property
@@ -249,6 +252,14 @@ class StartUp:
         options = sorted({word.partition("=")[0] for word in self._words if word.startswith("--")})
         text = " ".join([os.path.basename(program), *options])
         return os.path.join(folder, f"trains-{zlib.crc32(os.fsencode(text)):08x}")
+
+
+def _note_opened_files(folder: str) -> None:
+    """A script opens its logs before it trains."""
+    if folder:
+        from gridagent.inject.files.opened_files import OPENED_FILES
+
+        OPENED_FILES.watch()
 
 
 def _has_state(folder: str) -> bool:

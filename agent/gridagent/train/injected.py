@@ -4,6 +4,7 @@ from gridagent.inject import workers
 from gridagent.inject.constants import (
     ACCEPTS_CHANGES,
     FRAMEWORK_SAVES,
+    JOB_ID,
     SAVE_EVERY,
     SAVE_SPACE,
     SAVES_ARE_LOCAL,
@@ -13,6 +14,8 @@ from gridagent.inject.constants import (
 from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.effects.placeholders import NOTHING, is_name_of_nothing
 from gridagent.inject.files.guard import FILE_GUARD, guard_files_if_resuming
+from gridagent.inject.files.opened_files import OPENED_FILES, Opened
+from gridagent.inject.files.renames import Renames
 from gridagent.inject.files.repeated_steps import RepeatedSteps, repeating_s
 from gridagent.inject.files.rules import FilePhase
 from gridagent.inject.fingerprints import open_files, trainer_parts
@@ -52,7 +55,9 @@ __all__ = [
     "FILE_GUARD",
     "FRAMEWORK_SAVES",
     "HOOK",
+    "JOB_ID",
     "NOTHING",
+    "OPENED_FILES",
     "OPTIMIZER_STATE",
     "SAVES_ARE_LOCAL",
     "SAVES_FOLDER",
@@ -68,6 +73,8 @@ __all__ = [
     "Fingerprinter",
     "HeldSignals",
     "ImportWatch",
+    "Opened",
+    "Renames",
     "RepeatedSteps",
     "Subject",
     "add_callback",

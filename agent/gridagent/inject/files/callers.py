@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 
 from gridagent.inject.patching import calling_frame
 
@@ -17,9 +16,14 @@ _GUARD_MODULES = {
     "gridagent.inject.patching",
     *(
         f"gridagent.inject.files.{name}"
-        for name in ("callers", "child_commands", "first_start", "guard", "interception", "repeated_steps")
+        for name in (
+            *("callers", "child_commands", "first_start", "guard", "interception"),
+            *("opened_files", "renames", "repeated_steps"),
+        )
     ),
 }
+#: These add nothing to a file that they open for their caller, and keep no place in it.
+_PLAIN_OPENERS = ("pathlib", "pandas", "numpy")
 
 
 def is_called_by_gridagent() -> bool:
@@ -30,8 +34,27 @@ def is_called_by_gridagent() -> bool:
 def is_called_by_script() -> bool:
     """Return whether the call is of the user's own code, and not of an installed library."""
     module, file = _caller()
-    is_installed = bool({"site-packages", "dist-packages"} & set(Path(file).parts))
-    return module == "__main__" or not (is_installed or module in ("", "tempfile"))
+    return module == "__main__" or not (_is_installed(file) or module in ("", "tempfile"))
+
+
+def is_scripts_own_open() -> bool:
+    """Return whether the user's own code opens a file, and not `logging`, `gzip` or a library for it."""
+    frame = calling_frame(_only_opens)
+    module = frame.f_globals.get("__name__") or ""
+    package = module.partition(".")[0]
+    if module == "__main__":
+        return True
+    return not (
+        _is_installed(frame.f_code.co_filename) or package in ("", "gridagent") or _passes_on(package)
+    )
+
+
+def _only_opens(module: str) -> bool:
+    return module in _GUARD_MODULES or module.partition(".")[0] in _PLAIN_OPENERS
+
+
+def _is_installed(file: str) -> bool:
+    return "site-packages/" in file or "dist-packages/" in file
 
 
 def _caller() -> tuple[str, str]:

@@ -32,6 +32,7 @@ class Call(enum.Enum):
     OPEN_DESCRIPTOR = enum.auto()
     TRUNCATE = enum.auto()
     MOVE = enum.auto()
+    MOVE_TREE = enum.auto()  #: may move into a folder, and then calls a `MOVE`
     REMOVE = enum.auto()
     REMOVE_TREE = enum.auto()
     MKDIR = enum.auto()
@@ -56,6 +57,7 @@ _CALLS = {
     Call.OPEN_DESCRIPTOR: ("WRITE SCRATCH", "os:open"),
     Call.TRUNCATE: ("WRITE", "os:truncate"),
     Call.MOVE: ("REMOVE WRITE", "os:rename os:replace"),
+    Call.MOVE_TREE: ("REMOVE WRITE", "shutil:move"),
     Call.REMOVE: ("REMOVE", "os:remove os:unlink os:rmdir"),
     Call.REMOVE_TREE: ("REMOVE", "shutil:rmtree"),
     Call.MKDIR: ("MKDIR", "os:mkdir"),

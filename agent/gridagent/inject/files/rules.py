@@ -1,7 +1,7 @@
 """The table of what becomes of each kind of file operation, in each phase of a process. Pure.
 
-A process may be in up to three phases at once: one for each of the table's three blocks. An operation then
-passes through them from top to bottom.
+A process may be in several phases at once: in one of each of the table's first two blocks, and in all of the
+third. An operation then passes through them from top to bottom.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ class FilePhase(enum.Enum):
     AFTER_SKIPPED_RUN = enum.auto()  #: the model is untrained, since the job has ended that run before
     WARM_UP = enum.auto()  #: a spare's steps on fake process groups
     SHADOW_STEPS = enum.auto()  #: a spare computes the job's real steps
+    WHOLE_RUN = enum.auto()  #: of a launched rank: it notes what it appends to, and what it renames
+    REPEATED_RENAMES = enum.auto()  #: the job has gone back behind renames of this rank
     REPEATED_STEPS = enum.auto()  #: those that a recovery has lost
 
 
@@ -41,7 +43,7 @@ class Action(enum.Enum):
     """What becomes of an operation."""
 
     PASS = enum.auto()  #: It is not intercepted.
-    RECORD = enum.auto()  #: Its answer is stored.
+    RECORD = enum.auto()  #: It is stored, or its answer is.
     REPLAY = enum.auto()  #: It gets the stored answer.
     REPORT = enum.auto()  #: A watcher is told first, and may copy the file aside.
     TRACK = enum.auto()  #: It happens, and what it makes or opens is noted as this process's.
@@ -50,6 +52,7 @@ class Action(enum.Enum):
     BUFFER = enum.auto()  #: Likewise, but the process can read it back.
     SKIP = enum.auto()  #: It is left out, and seems to succeed.
     SKIP_LATER = enum.auto()  #: Likewise, but only within the job's later saves.
+    SKIP_DONE = enum.auto()  #: Likewise, but only where the lost steps' renames have had its effect.
     FORGIVE = enum.auto()  #: It succeeds although the lost steps have done it before.
 
 
@@ -66,6 +69,8 @@ AFTER_SKIPPED_RUN    -       -       DIVERT  SKIP        TRACK    TEMPORARY  TEM
 WARM_UP              -       -       DIVERT  SKIP        TRACK    DIVERT     TRACK      TRACK
 SHADOW_STEPS         -       -       DIVERT  SKIP        TRACK    DIVERT     DIVERT     TRACK
 
+WHOLE_RUN            -       -       RECORD  RECORD      -        -          -          -
+REPEATED_RENAMES     -       -       -       SKIP_DONE   FORGIVE  FORGIVE    -          FORGIVE
 REPEATED_STEPS       -       -       -       FORGIVE     FORGIVE  FORGIVE    -          FORGIVE
 """
 

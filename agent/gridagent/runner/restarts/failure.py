@@ -33,8 +33,12 @@ _AROUND_SCRIPT = re.compile(
     r"/(?:gridagent_warm|inject/warm|programs/script|park|cli|__main__|framework_saves/(?:trainer|lightning))\.py$"
 )
 #: These stand in for Python's file functions, and pass their errors on to the script.
-_STAND_IN = re.compile(r"/inject/(?:patching|files/(?:interception|guard|first_start|repeated_steps))\.py$")
-_ADD_NO_ERRORS = ("/inject/files/repeated_steps.py", "/inject/files/interception.py")
+_STAND_IN = re.compile(
+    r"/inject/(?:patching|files/(?:interception|guard|first_start|opened_files|renames|repeated_steps))\.py$"
+)
+_ADD_NO_ERRORS = tuple(
+    f"/inject/files/{name}.py" for name in ("interception", "opened_files", "renames", "repeated_steps")
+)
 _STANDARD_LIBRARY = re.compile(r"/lib\w*/python3[\w.]*/(?!site-packages/|dist-packages/)|^<")
 _OUT_OF_MEMORY = re.compile(
     r"MemoryError|out of memory|can't allocate memory|Cannot allocate memory|std::bad_alloc|ALLOC_FAILED"
