@@ -177,6 +177,7 @@ class Session:
         START_UP.reaches_training()
         if self.runtime.is_owner:
             START_UP.end()
+            runtime.written_files.begin()
         else:
             if runtime.resuming and self.rank == 0:
                 print_notice("until its checkpoint is loaded, ignore the steps that the script prints")
@@ -577,6 +578,7 @@ class Session:
     def _guard_repeated_save(self) -> None:
         if self.runtime.is_owner and self.resuming is None:
             self.runtime.saved_files.at_boundary(self.runtime.step)
+            self.runtime.written_files.at_boundary()
 
     def _has_bad_weights(self) -> bool:
         try:
@@ -731,6 +733,7 @@ class Session:
             with closing:
                 close()
         self.runtime.saved_files.close()
+        self.runtime.written_files.close()
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
 
@@ -818,6 +821,8 @@ class Session:
         """Enter the generation that has just started. A spare becomes the owner of its rank."""
         self.runtime.generation = generation
         trace.info("entered generation %s", generation)
+        is_after_block = self.attempts.is_aborted and not self.attempts.adapter_repeats_step
+        self.runtime.written_files.commit(is_after_block=is_after_block)
         if generation > self.runtime.first_generation:
             _watch_for_mismatches()
         if not self.runtime.is_owner:

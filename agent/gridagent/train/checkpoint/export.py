@@ -24,7 +24,7 @@ from gridagent.train.checkpoint.export_files import Written, write_module
 from gridagent.train.checkpoint.pretrained import Model
 from gridagent.train.checkpoint.reader import ChunkReader, key_of
 from gridagent.train.checkpoint.shards import LocalShard, dtype_of, global_shape, plain_name
-from gridagent.train.rank.inventory import FINGERPRINT, VARIABLES
+from gridagent.train.rank.inventory import FILE_ENDS, FINGERPRINT, VARIABLES
 from gridagent.train.state.packing import memory_of, unpack_on_host
 from gridagent.train.state.tensors import PART_MARK
 from gridagent.wire import Item, Manifest
@@ -230,6 +230,7 @@ def _state_dict(ranks: Sequence[_Rank], step: int, notes: set[str]) -> dict[str,
     for found, private in zip(objects, own.values(), strict=True):  # no state_dict has these
         private.update({name: found.pop(name) for name in list(found) if name.endswith("#attributes")})
         found.pop(FINGERPRINT, None)
+        found.pop(FILE_ENDS, None)
         found.pop(VARIABLES, None)  # only a running script can take them
     state: dict[str, Any] = {}
     for name in dict.fromkeys(name for found in objects for name in found):

@@ -201,6 +201,7 @@ class CheckpointRestorer:
             else:  # the job was taken back on purpose
                 runtime.saved_files.put_aside_after(loaded.shard.step)
             runtime.saved_files.repeat(_lost_since(loaded.shard))
+            runtime.written_files.loaded(loaded.entries, loaded.shard.t_unix_s)
             self._name_new_releases(loaded.shard)
             runtime.enter_generation(request.epoch)
             runtime.mailbox.jobs.put(None)

@@ -372,12 +372,14 @@ class CheckpointSaver:
     def _boundary_entries(self) -> list[StateEntry]:
         runtime, state, rank = self._runtime, self._runtime.state, self._rank
         runtime.written_files.look()
-        runtime.written_files.flush()
+        file_ends = runtime.written_files.save()
         if runtime.is_live:
             state.variables.note_hidden_writes()
         else:  # the steps have not looked
             state.variables.look_closely()
-        return partial.saved_inventory(state) if rank == runtime.rank else share_entries(state, rank)
+        return (
+            partial.saved_inventory(state) + file_ends if rank == runtime.rank else share_entries(state, rank)
+        )
 
     def _buffer_for(self, size_bytes: int) -> "StagingBuffer":
         from gridagent.train.checkpoint.staging import StagingBuffer

@@ -159,6 +159,7 @@ class StateSource:
         """As target, receive the state. Afterwards this process is the rank."""
         runtime = self._runtime
         channel = transport.channel
+        runtime.written_files.loaded(None)
         # A dead process may have run the code after its last step, or a part of it.
         lost = LostSteps(time.time() - hold_s(), boundary - 1) if self._stalled else None
         if not self._sources[runtime.rank].state_from:
@@ -170,6 +171,7 @@ class StateSource:
                 partial.send(channel, Head("whole", digests=head.digests))
                 parts = _copy_snapshot(loaded, runtime.state)
                 lost = LostSteps(head.t_unix_s, boundary)
+                runtime.written_files.loaded(loaded, head.t_unix_s)
                 boundary = head.step
                 report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
             else:
@@ -196,6 +198,7 @@ class StateSource:
         if not self._stalled:  # after a fault, the repeated steps write the same files again
             runtime.saved_files.put_aside_after(head.step)
         runtime.saved_files.repeat(LostSteps(head.t_unix_s, runtime.step))
+        runtime.written_files.loaded(loaded, head.t_unix_s)
         try:
             self._parts.saver.wait_for_staging()
             self._parts.snapshots.wait_for_host_copy()

@@ -71,6 +71,8 @@ CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
 VARIABLES = "session.variables"
 #: The entry with which `checks.py` compares a loaded state.
 FINGERPRINT = "session.fingerprint"
+#: The entry with where the script's appended files end. See `written_files.py`.
+FILE_ENDS = "session.file_ends"
 #: The entry by which a checkpoint's modules are recognised. Earlier releases kept changed attributes in it.
 ATTRIBUTES = "#attributes"
 #: Begins the tuple that stands for a wrapper among an optimizer's packed values.

@@ -63,7 +63,7 @@ class Runtime:
         #: The generation in which all processes of the job started this run together.
         self.first_generation: int = earlier.generation if earlier else 0
         self.saved_files = SavedFiles(context.registry.recording.run, self.rank)
-        self.written_files = WrittenFiles()
+        self.written_files = WrittenFiles(context.registry.recording.run, self.rank, lambda: self.step)
         self.is_resized = False  #: it has just loaded the checkpoint of another number of ranks
         self.generation = spare.epoch if spare else self.first_generation
         #: The generation that it is about to enter. Finding its place in the data first can take minutes.

@@ -290,12 +290,12 @@ class Snapshots:
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
         self._runtime.written_files.look()
-        self._runtime.written_files.flush()
+        file_ends = self._runtime.written_files.save()
         if self.agreed_mode is RecoveryMode.SNAPSHOT:  # the steps have not looked
             state.variables.find_all_changes()
         else:
             state.variables.note_hidden_writes()
-        return partial.saved_inventory(state)
+        return [*partial.saved_inventory(state), *file_ends]
 
     def _copy_own_part(
         self, entries: list[StateEntry], checksums_by_rank: list[list[int]]

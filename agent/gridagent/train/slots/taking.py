@@ -28,7 +28,7 @@ from gridagent.train.collectives import nccl
 from gridagent.train.common import device, trace
 from gridagent.train.common.costs import CostMeter, Stopwatch
 from gridagent.train.common.guard import ErrorBoundary
-from gridagent.train.rank.inventory import FINGERPRINT, VARIABLES, StateEntry, StateError
+from gridagent.train.rank.inventory import FILE_ENDS, FINGERPRINT, VARIABLES, StateEntry, StateError
 from gridagent.train.rank.quick_inventory import QuickInventory, StructureChanged
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.overlap import Overlap
@@ -245,7 +245,7 @@ class Slots:
         others += runtime.state.followed_entries()
         if not ring.is_filled:
             ring.fill_common(residents)
-        runtime.written_files.flush()
+        others += runtime.written_files.save()
         overlaps = self._overlap.is_possible()
         ring.write(
             runtime.generation, runtime.step, residents, others, overlaps=overlaps, is_sound=self._is_sound
@@ -337,7 +337,7 @@ def _first_difference(
     quick |= {entry.name: entry.data for entry in others}
     for entry in entries:
         found = quick.pop(entry.name, None)
-        if entry.name.startswith((FINGERPRINT, VARIABLES)):
+        if entry.name.startswith((FILE_ENDS, FINGERPRINT, VARIABLES)):
             continue
         if found is None or (entry.category != "other" and not _is_same(entry.data, found)):
             return entry.name

@@ -286,6 +286,8 @@ class Attempts:
                 except StepAborted as aborted:
                     error = aborted
             self._inside = False
+            if not self.adapter_repeats_step:
+                self._runtime.written_files.block_ended()
             return failures is not None and failures.armed and self._leave(failures, error)
         finally:
             self._inside = False
