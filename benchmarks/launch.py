@@ -31,7 +31,7 @@ DEMO = Path(gridctl.demo.__file__).parent
 LAUNCHERS = {"torchrun": ["-m", "torch.distributed.run"], "gridctl launch": ["-m", "gridctl", "launch"]}
 SLEEPER = """\
 import json, os, sys, time
-with open(f"{sys.argv[1]}/rank-{os.environ['RANK']}.jsonl", "a", buffering=1) as log:
+with open(f"{sys.argv[1]}/rank-{os.environ['RANK']}.jsonl", "a+", buffering=1) as log:
     for step in range(10**9):
         print(json.dumps([step, "", time.time(), os.getpid()]), file=log)
         print("step", step, flush=True)

@@ -44,7 +44,7 @@ class Model(torch.nn.Module):
 class Log(transformers.TrainerCallback):
     def on_optimizer_step(self, _arguments, state, *_, **__):
         if state.is_world_process_zero:
-            with open("steps.jsonl", "a") as file:
+            with open("steps.jsonl", "a+") as file:
                 print(json.dumps([state.global_step, ranks, time.time()]), file=file)
 
 arguments = transformers.TrainingArguments(

@@ -67,7 +67,7 @@ def main() -> None:
     random.seed(7 * 1000 + rank)
     numpy.random.seed(7 * 1000 + rank)
     parts = {"model": bare, "optimizer": optimizer, "schedule": schedule, "text": text}
-    log = (options.out / f"rank-{rank}.jsonl").open("a")
+    log = (options.out / f"rank-{rank}.jsonl").open("a+")
     for step in range(load(options.out, rank, parts), options.steps):
         batch = next(text)
         logits = model(batch[:, :-1])

@@ -32,12 +32,12 @@ class Log(transformers.TrainerCallback):
         time.sleep(max(0.0, self.began_s + step_s - time.monotonic()))
 
     def on_step_end(self, _arguments, state, _control, **_):
-        with open(f"out/rank-{rank}.jsonl", "a") as file:
+        with open(f"out/rank-{rank}.jsonl", "a+") as file:
             print(json.dumps([state.global_step, "", time.time(), os.getpid()]), file=file)
         self.ended_s = time.monotonic()
 
     def on_save(self, *_, **__):
-        with open(f"out/saves-{rank}.txt", "a") as file:
+        with open(f"out/saves-{rank}.txt", "a+") as file:
             print(time.monotonic() - self.ended_s, file=file)
 
 

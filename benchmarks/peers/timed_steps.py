@@ -16,7 +16,7 @@ model = nn.parallel.DistributedDataParallel(
 )
 optimizer = torch.optim.AdamW(model.parameters())
 session = Session(model=model, optimizer=optimizer)
-with open(f"{sys.argv[1]}/times-{dist.get_rank()}.txt", "a") as log:
+with open(f"{sys.argv[1]}/times-{dist.get_rank()}.txt", "a+") as log:
     for _ in session.steps(10**6):
         began_s, began_cpu_s = time.perf_counter(), time.process_time()
         kind = "recorded" if CONTEXT.registry.tape else "copying" if session.proofs.is_leading else "plain"

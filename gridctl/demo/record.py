@@ -39,7 +39,7 @@ def compute_loss(model: nn.Module, batch: Tensor) -> Tensor:
 
 def step_done(step: int, loss: float) -> bool:
     """Log a step's loss and return whether it was the last. The script's arguments are FOLDER STOP."""
-    with Path(sys.argv[1], f"rank-{dist.get_rank()}.jsonl").open("a") as log:
+    with Path(sys.argv[1], f"rank-{dist.get_rank()}.jsonl").open("a+") as log:
         print(json.dumps([step, loss.hex(), time.time(), os.getpid()]), file=log)
     return step + 1 >= stop_step(Path(sys.argv[2]))
 

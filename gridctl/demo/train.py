@@ -51,7 +51,7 @@ def main() -> None:
     torch.manual_seed(options.seed * 1000 + rank)
     random.seed(options.seed * 1000 + rank)
     numpy.random.seed(options.seed * 1000 + rank)
-    log = (options.out / f"rank-{rank}.jsonl").open("a")
+    log = (options.out / f"rank-{rank}.jsonl").open("a+")  # with "+", the rows of lost steps stay
     for batch in session.batches(text):  # gridctl: instead of `for batch in text`
         with session.attempt():  # gridctl: a step aborted by a dead peer is repeated
             logits = model(batch[:, :-1])

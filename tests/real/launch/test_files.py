@@ -237,7 +237,7 @@ for batch in session.batches(loader):
     if session.is_owner:
         if rank == 0:
             print(session.step, file=log, flush=True)
-        with open(f"out/rank-{rank}.jsonl", "a") as file:
+        with open(f"out/rank-{rank}.jsonl", "a+") as file:
             print(json.dumps([session.step, "", time.time(), os.getpid()]), file=file)
     if session.step >= int(open("stop").read()):
         break

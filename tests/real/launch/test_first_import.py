@@ -21,7 +21,7 @@ class Model(pl.LightningModule):
         time.sleep(0.1)
         return self.layer(batch).square().mean()
     def on_train_batch_end(self, *_):
-        with open(f"out/rank-{self.global_rank}.jsonl", "a") as file:
+        with open(f"out/rank-{self.global_rank}.jsonl", "a+") as file:
             print(json.dumps([self.global_step, "", time.time(), os.getpid()]), file=file)
 
 trainer = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp", logger=False, enable_progress_bar=False)

@@ -41,7 +41,7 @@ class Model(lightning.LightningModule):
         return self.layer(batch).square().mean()
 
     def on_train_batch_end(self, *_):
-        with open(f"out/rank-{self.global_rank}.jsonl", "a") as file:
+        with open(f"out/rank-{self.global_rank}.jsonl", "a+") as file:
             print(json.dumps([self.global_step, "", time.time(), os.getpid()]), file=file)
         self.trainer.should_stop = self.global_step >= int(Path("stop").read_text())
 

@@ -53,7 +53,7 @@ class Script(TrainerCallback):
             os.kill(os.getpid(), signal.SIGKILL)
 
     def on_step_end(self, args, state, control, **_):
-        with open(f"out/rank-{RANK}.jsonl", "a") as steps:
+        with open(f"out/rank-{RANK}.jsonl", "a+") as steps:
             print(json.dumps([state.global_step, "", time.time(), os.getpid()]), file=steps)
         control.should_training_stop = Path("stop").exists() and state.global_step >= int(
             Path("stop").read_text()

@@ -26,7 +26,7 @@ class Model(lightning.LightningModule):
         return (self.head(self.backbone(batch[0])) - batch[0].sum(1, keepdim=True)).square().mean()
 
     def on_train_batch_end(self, outputs, batch, index):
-        with (folder / f"losses-{self.global_rank}.txt").open("a") as file:
+        with (folder / f"losses-{self.global_rank}.txt").open("a+") as file:
             print(self.current_epoch, index, outputs["loss"].item().hex(), file=file)
 
     def configure_optimizers(self):

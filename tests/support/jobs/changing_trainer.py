@@ -21,7 +21,7 @@ class Callback(transformers.TrainerCallback):
             args.max_grad_norm = 0.01
 
     def on_log(self, args, state, control, logs, **kwargs):
-        with (folder / f"losses-{args.process_index}.txt").open("a") as file:
+        with (folder / f"losses-{args.process_index}.txt").open("a+") as file:
             print(state.global_step, logs.get("loss"), logs.get("tokens"), file=file)
 
 

@@ -19,7 +19,7 @@ STEPS = 120
 
 
 def step_ended(step):
-    with open("steps", "a") as file:
+    with open("steps", "a+") as file:
         print(step, os.getpid(), file=file)
     until = Path("until").read_text() if Path("until").exists() else ""
     time.sleep(0.5 if until and step >= int(until) else 0)

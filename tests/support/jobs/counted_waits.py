@@ -23,7 +23,7 @@ class CountWaits(transformers.TrainerCallback):
 
     def on_step_begin(self, args, state, control, **kwargs):
         now = torch.sim.native.host_waits()
-        with (folder / f"waits-{args.process_index}.log").open("a") as file:
+        with (folder / f"waits-{args.process_index}.log").open("a+") as file:
             print(now - self.before, file=file)
         self.before = now
 

@@ -50,7 +50,7 @@ def main() -> None:
             time.sleep(float(os.environ["GRIDCTL_DEMO_STEP_S"]))
             session.end_step(loss=loss)
         if session.is_owner:
-            with open(f"out/rank-{rank}.jsonl", "a") as log:
+            with open(f"out/rank-{rank}.jsonl", "a+") as log:
                 print(json.dumps([step, loss.item().hex(), time.time(), os.getpid()]), file=log)
     if rank == 0:  # last lines that must run once, and on one rank
         model.head.weight.data.mul_(0.5)

@@ -79,7 +79,7 @@ for epoch in session.epochs(
             scaler.update()
             optimizer.zero_grad()
             if 0 in session.ranks:
-                with (folder / "log").open("a") as log:
+                with (folder / "log").open("a+") as log:
                     print(session.step, file=log)
             session.end_step(loss=loss)
     schedule.step()

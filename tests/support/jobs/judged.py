@@ -45,7 +45,7 @@ for step in session.steps(10**6):
             optimizer.step()
         time.sleep(float(os.environ["GRIDCTL_DEMO_STEP_S"]))
         if session.is_owner:
-            with open(out / f"rank-{rank}.jsonl", "a") as log:
+            with open(out / f"rank-{rank}.jsonl", "a+") as log:
                 print(json.dumps([step, loss.item().hex(), time.time(), os.getpid()]), file=log)
         session.end_step(loss=loss)
     if session.is_owner and rank == 0 and step == step_in(out / "kill"):

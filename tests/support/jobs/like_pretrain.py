@@ -21,7 +21,7 @@ rank, tracker, stop = dist.get_rank(), folder / "latest_checkpointed_iteration.t
 done = int(tracker.read_text()) if tracker.exists() else 0
 while True:
     time.sleep(0.05)
-    with (folder / f"rank-{rank}.jsonl").open("a") as log:
+    with (folder / f"rank-{rank}.jsonl").open("a+") as log:
         print(json.dumps([done, "", time.time(), os.getpid()]), file=log)
     done += 1
     if rank == dist.get_world_size() - 1:

@@ -58,7 +58,7 @@ while meet(b"s" if stop.exists() and step >= int(stop.read_text()) else b"g") ==
                 order.unlink()
             exec(code)
     time.sleep(0.05)
-    with (folder / f"rank-{rank}.jsonl").open("a") as log:
+    with (folder / f"rank-{rank}.jsonl").open("a+") as log:
         print(json.dumps([step, os.environ.get("LOCAL_RANK"), time.time(), os.getpid()]), file=log)
     step += 1
     if rank == 0 and (asked or step % int(os.environ.get("SAVE_STEPS", "10")) == 0):

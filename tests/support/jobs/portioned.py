@@ -42,7 +42,7 @@ def step(batch: torch.Tensor) -> None:
     optimizer.step()
     optimizer.zero_grad()
     if session.is_owner:
-        with (record.FOLDER / f"shares-{session.rank}.txt").open("a") as file:
+        with (record.FOLDER / f"shares-{session.rank}.txt").open("a+") as file:
             print(session.step, count, error, file=file)
     record.wrote(session, loss)
     session.end_step(loss=loss)

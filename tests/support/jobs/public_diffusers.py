@@ -37,7 +37,7 @@ def main():
                 optimizer.zero_grad()
                 ema.step(model.parameters())
                 global_step += 1
-                with open(f"{sys.argv[1]}/losses-{accelerator.process_index}.txt", "a") as file:
+                with open(f"{sys.argv[1]}/losses-{accelerator.process_index}.txt", "a+") as file:
                     print(epoch, global_step, loss.item(), ema.shadow_params[0].sum().item(), file=file)
     accelerator.end_training()
 

@@ -27,7 +27,7 @@ usual = {
 class WriteLogs(transformers.TrainerCallback):
     def on_log(self, args, state, control, logs, **kwargs):
         kept = {key: value for key, value in logs.items() if not key.startswith(("train_", "total_"))}
-        with (folder / f"losses-{args.process_index}.txt").open("a") as file:
+        with (folder / f"losses-{args.process_index}.txt").open("a+") as file:
             print(state.global_step, kept, file=file)
 
 

@@ -77,7 +77,7 @@ def main(folder, steps, width):
     optimizer, schedule = optimizers(model)
     session = Session(model=model, optimizer=optimizer, schedule=schedule)
     for step in session.steps(steps):
-        with (folder / f"began-{rank}.txt").open("a") as file:
+        with (folder / f"began-{rank}.txt").open("a+") as file:
             print(step, file=file)
         with contextlib.suppress(FileNotFoundError):
             while step >= int((folder / "limit").read_text()):

@@ -25,6 +25,6 @@ for step in session.steps(10**6):
             dist.barrier()
         optimizer.step()
         optimizer.zero_grad()
-        with (folder / f"rank-{session.rank}.jsonl").open("a") as log:
+        with (folder / f"rank-{session.rank}.jsonl").open("a+") as log:
             print(json.dumps([step, "", time.time(), os.getpid()]), file=log)
         time.sleep(0.05)

@@ -54,7 +54,7 @@ def over(session: Session) -> bool:
 def wrote(session: Session, loss: torch.Tensor) -> None:
     """Notes the loss of the step that ends now. Call it before `end_step`."""
     if session.is_owner:
-        with (FOLDER / f"rank-{session.rank}.txt").open("a") as file:
+        with (FOLDER / f"rank-{session.rank}.txt").open("a+") as file:
             print(session.step, float.hex(float(loss.detach())), file=file)
 
 

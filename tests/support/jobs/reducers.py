@@ -39,7 +39,7 @@ def deep(how: str = "") -> Training:
     model = DDP(net(), bucket_cap_mb=0.001, gradient_as_bucket_view=bool(how))
 
     def note(_gradient: Tensor) -> None:
-        with (record.FOLDER / f"ends-{dist.get_rank()}.txt").open("a") as file:
+        with (record.FOLDER / f"ends-{dist.get_rank()}.txt").open("a+") as file:
             file.write("x")
 
     def forward(batch: Tensor) -> Tensor:
@@ -59,7 +59,7 @@ def counted(norm: str = "") -> Training:
     model = DDP(net(norm=bool(norm)))
 
     def note(*_: object) -> None:
-        with (record.FOLDER / f"forwards-{dist.get_rank()}.txt").open("a") as file:
+        with (record.FOLDER / f"forwards-{dist.get_rank()}.txt").open("a+") as file:
             file.write("x")
 
     model.module.register_forward_pre_hook(note)

@@ -53,7 +53,7 @@ def train(batch: torch.Tensor) -> None:
     optimizer.step()
     optimizer.zero_grad()
     if session.is_owner:
-        with (record.FOLDER / f"used-{session.rank}.txt").open("a") as file:
+        with (record.FOLDER / f"used-{session.rank}.txt").open("a+") as file:
             print(json.dumps(used), file=file)
     record.wrote(session, loss)
     session.end_step(loss=loss)

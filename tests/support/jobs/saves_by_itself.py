@@ -58,7 +58,7 @@ while step < int(options.stop.read_text()):
     loss.backward()
     optimizer.step()
     time.sleep(float(os.environ["GRIDCTL_DEMO_STEP_S"]))
-    with open(out / f"rank-{rank}.jsonl", "a") as log:
+    with open(out / f"rank-{rank}.jsonl", "a+") as log:
         print(json.dumps([step, loss.item().hex(), time.time(), os.getpid()]), file=log)
     step += 1
     if rank == 0 and step % 10 == 0:

@@ -82,7 +82,7 @@ def train() -> None:
                 optimizer.step()
                 optimizer.zero_grad()
                 if session.is_owner:
-                    with (record.FOLDER / "shares.txt").open("a") as file:
+                    with (record.FOLDER / "shares.txt").open("a+") as file:
                         file.write("".join(f"{session.step} {line} {error}\n" for line in lines))
                 record.wrote(session, loss)
                 session.end_step(loss=loss)

@@ -57,7 +57,7 @@ class Metrics(metrics.MetricsProcessor):
     losses_sum, lines = 0.0, 0
 
     def write(self, name, *values):
-        with (folder / f"{name}-{os.environ['RANK']}.txt").open("a") as file:
+        with (folder / f"{name}-{os.environ['RANK']}.txt").open("a+") as file:
             print(*(value.hex() if isinstance(value, float) else value for value in values), file=file)
 
     def log(self, step, loss, max_loss, grad_norm, extra_metrics):

@@ -40,7 +40,7 @@ class Model(nn.Module):
 
 def note(step, loss):
     """Return whether to stop. The file guard keeps a warm-up's lines out."""
-    with (out / f"rank-{rank}.jsonl").open("a") as file:
+    with (out / f"rank-{rank}.jsonl").open("a+") as file:
         print(json.dumps([step, loss, time.time(), os.getpid()]), file=file)
     time.sleep(float(os.environ["GRIDCTL_DEMO_STEP_S"]))
     return stop.exists() and step >= int(stop.read_text())

@@ -81,7 +81,7 @@ if "wandb" in words:
 loader = torch.utils.data.DataLoader(Batches(), 1, num_workers=int("workers" in words), collate_fn=torch.cat)
 session = Session(model=model, optimizer=optimizer, loader=loader) if "session" in words else None
 step = 0
-with (out / f"rank-{rank}.jsonl").open("a", buffering=1) as log:
+with (out / f"rank-{rank}.jsonl").open("a+", buffering=1) as log:
     for batch in session.batches(loader) if session else loader:
         if parallelism == "pipeline":
             schedule.step(*[batch] * (rank == 0), **{"target": batch} if rank == world - 1 else {})

@@ -23,7 +23,7 @@ teachers = []
 
 
 def log(name, *words):
-    with (folder / f"{name}-{rank}.txt").open("a") as file:
+    with (folder / f"{name}-{rank}.txt").open("a+") as file:
         print(*words, file=file)
 
 

@@ -43,7 +43,7 @@ def log(step: int, batch: dict, loss, optimizer) -> None:
         "attempt": int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")),
         "t_unix_s": time.time(),
     }
-    with open(f"out/batches-{os.environ['RANK']}.jsonl", "a") as file:
+    with open(f"out/batches-{os.environ['RANK']}.jsonl", "a+") as file:
         file.write(json.dumps(row) + "\n")
 
 

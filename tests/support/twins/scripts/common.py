@@ -37,7 +37,7 @@ def has(habit):
 
 
 def note(name, value):
-    with open(f"notes-{RANK}.txt", "a") as notes:
+    with open(f"notes-{RANK}.txt", "a+") as notes:
         print(name, value, file=notes)
 
 
@@ -55,7 +55,7 @@ def _really_in(name):
 def _wait_at_the_gate():
     """Count the batch, and hold rank 0 while the test prepares a fault. A warm-up does neither."""
     pid = str(os.getpid()).encode()
-    with open(f"../pids-{RANK}", "ab") as pids:
+    with open(f"../pids-{RANK}", "ab+") as pids:
         pids.write(pid + b"\n")
     if _really_in(f"../pids-{RANK}")[-1:] != [pid]:  # the guard has hidden the line
         return
@@ -68,7 +68,7 @@ def _wait_at_the_gate():
 
 def record(loss):
     """Note a training batch's loss, and let the batch take its time."""
-    with open(f"losses-{RANK}.txt", "a") as losses:
+    with open(f"losses-{RANK}.txt", "a+") as losses:
         print(float(loss.detach()).hex(), file=losses)
     if has("keeps_a_clock"):
         _clock["last_unix_s"] = time.time()
