@@ -7,6 +7,7 @@ jobs/NAME/progress.json       its line, state, loss curve and faults, for `gridc
 jobs/NAME/controller/         the controller's home: keys, journal, history
 jobs/NAME/checkpoints/        the shared tier
 jobs/NAME/saves/              what Trainer or Lightning saves for gridctl, at the level `checkpoint`
+jobs/NAME/cut-rows/           what recoveries have cut from the files to which the script appends
 jobs/NAME/lowering.json       the lower level at which the job stays, since gridctl has made it fail
 jobs/NAME/output/NODE/        a copy of what the ranks have printed, and of the agent's log
 jobs/NAME/starts/N/           one start of the job: its nodes, who stopped it, how it ended, what it lost

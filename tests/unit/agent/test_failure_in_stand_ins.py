@@ -1,14 +1,17 @@
 """A script's error stays the script's when it passes through a stand-in for a file function."""
 
+import pytest
+
 from gridagent.runner.restarts.failure import describe
 
 INJECT = "/site-packages/gridagent/inject"
 
 
-def test_a_missing_file_in_a_repeated_step_is_not_blamed_on_gridagent():
+@pytest.mark.parametrize("guard", ["repeated_steps", "opened_files", "renames"])
+def test_a_missing_file_is_not_blamed_on_gridagent(guard):
     files = [
         "/work/train.py",
-        *(f"{INJECT}/{name}.py" for name in ("patching", "files/interception", "files/repeated_steps")),
+        *(f"{INJECT}/{name}.py" for name in ("patching", "files/interception", f"files/{guard}")),
     ]
     frames = "".join(f'  File "{file}", line 7, in call\n' for file in files)
     output = f"Traceback (most recent call last):\n{frames}FileNotFoundError: [Errno 2] No such file\n"

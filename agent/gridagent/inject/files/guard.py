@@ -86,7 +86,7 @@ class _Descriptor:
 
 
 class FileGuard:
-    """Applies the middle block of the table in `rules.py` to a process's writes. One per process."""
+    """Applies the second block of the table in `rules.py` to a process's writes. One per process."""
 
     def __init__(self) -> None:
         self.is_active = False  #: in a phase, and neither suspended nor forked
@@ -109,7 +109,7 @@ class FileGuard:
         What earlier phases have diverted, spared or created stays so.
 
         Args:
-            phase: One of the table's middle block. `OWN_RESUME` is entered by `watch`.
+            phase: One of the table's second block. `OWN_RESUME` is entered by `watch`.
             may_change: Whether one of the job's paths is exempt.
         """
         self.is_active = True

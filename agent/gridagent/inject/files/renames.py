@@ -9,6 +9,7 @@ written anew moves as usual.
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import itertools
 import json
@@ -68,6 +69,7 @@ class Renames:
         self._logs: set[str] = set()
         self._vacated: set[str] = set()  #: the script takes these for gone
         self._promised: set[str] = set()  #: and these for present
+        self._remade: set[str] = set()  #: and these for new, empty folders
 
     def begin(self) -> None:
         """Start a new journal, since the run starts from its beginning."""
@@ -125,6 +127,7 @@ class Renames:
         self._last_lost_step = None
         self._vacated.clear()
         self._promised.clear()
+        self._remade.clear()
         INTERCEPTOR.enter(self, FilePhase.WHOLE_RUN, {Call.MOVE: self._handlers()[Call.MOVE]})
 
     # ------------------------------------------------------------------------------- the handlers
@@ -151,23 +154,34 @@ class Renames:
     def _move(self, real: Callable[..., Any], src: Any, dst: Any, **folders: Any) -> None:
         source = _place_of(src, folders.get("src_dir_fd"))
         target = _place_of(dst, folders.get("dst_dir_fd"))
-        if not self._leaves_out(source, target):
-            self._prepare(source, target)
+        if self._leaves_out(source, target):
+            return
+        noted = self._prepare(source, target)
+        try:
             real(src, dst, **folders)
+        except OSError as error:
+            if noted and error.errno != errno.EXDEV:  # after that one, `shutil.move` copies
+                self._take_back(noted)
+            raise
 
     def _move_tree(self, real: Callable[..., Any], src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
         """`shutil.move` would move into a folder that the lost steps have left at its target."""
         source = _place_of(src)
         target = _place_of(dst)
         moved_to = dst
-        is_exact = target in self._vacated or any(one.target == target for one in self._still_ahead())
-        if os.path.isdir(target) and not is_exact:
-            moved_to = os.path.join(dst, os.path.basename(source))
-            target = _place_of(moved_to)
+        if os.path.isdir(target):
+            inside = os.path.join(dst, os.path.basename(source))
+            targets = {one.target for one in self._still_ahead() if one.source == source}
+            is_gone = target in self._vacated and _is_folder(source) and _place_of(inside) not in targets
+            if not (is_gone or target in targets):
+                moved_to = inside
+                target = _place_of(inside)
         if self._leaves_out(source, target):
             return moved_to
         self._make_way(source, target)
-        return real(src, dst, *args, **kwargs)
+        # It refuses to replace a file within a folder, unless it is given that file's name.
+        is_taken = moved_to is not dst and not _is_folder(target) and self._is_from_ahead(target)
+        return real(src, moved_to if is_taken else dst, *args, **kwargs)
 
     def _remove(self, real: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> None:
         place = _place_of(path, kwargs.get("dir_fd"))
@@ -182,8 +196,10 @@ class Renames:
         try:
             real(path, *args, **kwargs)
         except FileExistsError:
-            if not self._is_vacated(_place_of(path, kwargs.get("dir_fd"))):
+            if not self._is_vacated(place := _place_of(path, kwargs.get("dir_fd"))):
                 raise
+            self._vacated.discard(place)
+            self._remade.add(place)
 
     def _create(self, real: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -237,25 +253,30 @@ class Renames:
         return bool(left) and _version_of(place) in left
 
     def _is_vacated(self, place: str) -> bool:
-        return any((place + os.sep).startswith(one + os.sep) for one in tuple(self._vacated))
+        return place in self._vacated or os.path.dirname(place) in self._remade
 
-    def _prepare(self, source: str, target: str) -> None:
+    def _prepare(self, source: str, target: str) -> _Rename | None:
         """Note a rename before it is made, since the process may die just after it."""
         if source and target and not is_shared(source) and (version := _version_of(source)):
             self._make_way(source, target)
-            self._note(source, target, version)
+            return self._note(source, target, version)
+        return None
 
     def _make_way(self, source: str, target: str) -> None:
         """A rename replaces a file, but not the folder that the lost steps have left in its way."""
         if self._last_lost_step is None or not os.path.lexists(source):
             return
-        if _is_folder(target) and (target in self._vacated or self._is_from_ahead(target)):
-            _remove_folder(target)
+        if _is_folder(source) and _is_folder(target):
+            moved_there = {
+                versions.moved for one, versions in self._still_ahead().items() if one.target == target
+            }
+            if target in self._vacated or _version_of(target) in moved_there:
+                unguarded(shutil.rmtree)(target, ignore_errors=True)
         self._vacated -= {source, target}
 
     # ------------------------------------------------------------------------------- the journal
 
-    def _note(self, source: str, target: str, moved: str) -> None:
+    def _note(self, source: str, target: str, moved: str) -> _Rename:
         with self._lock:
             key = (self._step_now(), source, target)
             rename = _Rename(*key, self._counts[key])
@@ -270,6 +291,13 @@ class Renames:
                 self._rewrite()
             else:
                 _write(self._journal, os.O_APPEND, {rename: self._done[rename]})
+        return rename
+
+    def _take_back(self, failed: _Rename) -> None:
+        with self._lock:
+            self._done.pop(failed, None)
+            self._counts[failed.step, failed.source, failed.target] -= 1
+            self._rewrite()
 
     def _rewrite(self) -> None:
         with contextlib.suppress(OSError):
@@ -323,7 +351,3 @@ def _version_of(place: str) -> str:
 
 def _is_folder(place: str) -> bool:
     return os.path.isdir(place) and not os.path.islink(place)
-
-
-def _remove_folder(place: str) -> None:
-    unguarded(shutil.rmtree)(place, ignore_errors=True)
