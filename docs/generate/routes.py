@@ -30,6 +30,7 @@ _AGENT = {
     "evidence": "Returns up to 4 MiB of an archive from `?offset=N`; nothing at its end.",
     "meet": "`MeetCall` to `MeetReply`.",
     "introduce": "`Introduction` to the reachable nodes. Connections stay open for `/v1/meet`.",
+    "slot": "Keeps a `SlotPart`, or a slot for a rank to load, from the node that `snapshot.expect` named.",
     "snapshot": "Stores a snapshot, or one part of it, from the node that `snapshot.expect` named.",
     "holdings": "Returns the `Holdings` of `?job=J`.",
     "items": "Returns the `Item`s of a checkpoint's manifest.",

@@ -16,7 +16,7 @@ _SAVING_SHARE_MIN = 0.4
 #: The same where each kill goes back to a snapshot. With less, a kill may cost more than under torchrun with
 #: the script's own saves at the whole budget.
 _SAVING_SHARE_MIN_GOING_BACK = 0.6
-#: The share of snapshots in a job with slots on one node, where they outlive no more than a slot does.
+#: The share of snapshots in a job whose slots serve a kill and a lost node as well as they do.
 _SNAPSHOT_SHARE_BESIDE_SLOTS = 0.1
 #: Slots may take what the steps leave of this share of the budget, and at least half of it.
 _SLOT_SHARE = 0.6
@@ -97,7 +97,9 @@ def saving_share(job: Job, budget: float, *, goes_back: bool) -> float:
 
 def snapshot_share(job: Job, budget: float, *, goes_back: bool) -> float:
     """Return the share that snapshots may take: their own, and what checkpoints are known to leave."""
-    if goes_back and slot_steps(job) and len({rank.node for rank in job.ranks}) == 1:
+    has_one_node = len({rank.node for rank in job.ranks}) == 1
+    are_slots_sent = all(rank.protection.sent_slot_steps for rank in job.ranks)
+    if goes_back and slot_steps(job) and (has_one_node or are_slots_sent):
         return _SNAPSHOT_SHARE_BESIDE_SLOTS * budget
     own = saving_share(job, budget, goes_back=goes_back)
     used = _checkpoint_share(job)
@@ -158,10 +160,26 @@ def kill_loss(job: Job) -> KillLoss | None:
     if job.replication.cadence.overlaps:  # the newest may still be on its way
         steps += math.ceil(snapshot_costs_s(job)[1] / each_s)
     if slots := slot_steps(job):
-        slots += math.ceil(_REPORT_S / each_s)  # a recovery repeats at least one step that was reported
-        return KillLoss(source="snapshot", steps=slots, time_s=slots * each_s, node_steps=steps)
+        report_steps = math.ceil(_REPORT_S / each_s)  # a recovery repeats at least one step that was reported
+        slots += report_steps
+        node_steps = _node_steps(job, steps, report_steps)
+        node_steps = node_steps and max(node_steps, slots)
+        return KillLoss(
+            source="snapshot", steps=slots, time_s=slots * each_s, has_slots=True, node_steps=node_steps
+        )
     why = next(filter(None, (rank.protection.why_no_slots for rank in job.ranks)), "")
     return KillLoss(source="snapshot", steps=steps, time_s=steps * each_s, why_no_slots=why)
+
+
+def _node_steps(job: Job, snapshot_steps: int, report_steps: int) -> int:
+    """Return the most steps that a job with slots loses with a node; 0: those since a checkpoint."""
+    active = [rank.protection for rank in job.ranks if rank.state in ACTIVE_STATES]
+    if not all(one.replication and one.replication.buddy for one in active):
+        return 0
+    if not all(one.sent_slot_steps for one in active):
+        return snapshot_steps
+    lag_steps = max(report_steps, *(one.sent_slot_lag_steps for one in active))
+    return min(snapshot_steps, max(one.sent_slot_steps for one in active) + lag_steps)
 
 
 def _costs(job: Job) -> list[Costs]:

@@ -72,16 +72,19 @@ def steps(
         senders.setdefault(other, []).append(name)
     tiers = [tier for tier in TIERS if getattr(cadence, f"{tier}_steps")]
     args = {"series": series, "tiers": tiers, "keeps_one": cadence.overlaps and budget.is_sharded(job)}
-    expect = [
-        to_node(nodes[name], "snapshot.expect", job.name, {**args, "senders": senders.get(name, [name])})
-        for name in sorted(buddy)
-    ]
+    no_slots = tenant_domain.barred(job.tenant, names, nodes, encrypted=False)
+
+    def prepare(name: str) -> Call:
+        slots_buddy = "" if buddy[name] in no_slots else buddy[name]
+        own = {"senders": senders.get(name, [name]), "slots_buddy": slots_buddy}
+        return to_node(nodes[name], "snapshot.expect", job.name, args | own)
 
     def order(member: Member) -> Call:
         buddy_node = buddy[member.node]
         settings = replace(wanted, buddy=buddy_node, buddy_url=nodes[buddy_node].url if buddy_node else "")
         return to_session(member, "job.replicate", job.name, plain(settings), tolerate=GONE)
 
+    expect = list(map(prepare, sorted(buddy)))
     every = f"every rank takes a snapshot every {plural(cadence.memory_steps, 'step')}"
     return [
         Step(name="buddies", text="prepare each node to store another node's snapshots", calls=expect),

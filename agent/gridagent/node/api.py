@@ -61,6 +61,7 @@ from gridagent.wire.exposure import Inquiry
 from gridagent.wire.fabric import LOAD_BYTES_MAX, Arrival, PathProbe, SetupRequest
 from gridagent.wire.lanes import Part
 from gridagent.wire.output import OutputQuery
+from gridagent.wire.protection import SlotPart
 
 T = TypeVar("T")
 
@@ -143,6 +144,7 @@ class Service:
                 web.post("/v1/meet", self._for_roles(NODE, self._meet)),
                 web.post("/v1/introduce", self._for_roles(OPERATOR, self._introduce)),
                 web.put("/v1/snapshot/{as:kept|wanted}", self._for_roles(NODE, self._snapshot)),
+                web.put("/v1/slot/{as:kept|wanted}", self._for_roles(NODE, self._slot)),
                 web.get(
                     "/v1/checkpoints/{where:node|shared|object}", self._for_roles(READERS, self._holdings)
                 ),
@@ -295,6 +297,15 @@ class Service:
         if part:
             return _json(await snapshots.receive_part(peer.name, snapshot, part, pieces, wanted=wanted))
         await snapshots.receive(peer.name, snapshot, pieces, wanted=wanted)
+        return _json({})
+
+    async def _slot(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        kind: type[Snapshot | SlotPart] = Snapshot if request.match_info["as"] == "wanted" else SlotPart
+        try:
+            slot = msgspec.convert(dict(request.query), kind, strict=False)
+        except msgspec.ValidationError as error:
+            raise Refused("bad-request", f"{request.path}: {error}") from None
+        await self._node.snapshots.receive_slot(peer.name, slot, request.content.iter_any())
         return _json({})
 
     async def _holdings(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:

@@ -269,7 +269,9 @@ class Daemon:
             lease_holder=self.lease.holder if self.lease.live else "",
             lease_left_s=self.lease.left_s,
             cert_not_after_unix_s=identity.own_identity(self.home.trust).not_after_unix_s,
-            ranks=list(map(self._orders.vetted, self.sessions.ranks())),
+            ranks=list(
+                map(self.snapshots.slot_senders.described, map(self._orders.vetted, self.sessions.ranks()))
+            ),
             spares=list(map(self._loans.vetted, self.sessions.spares())),
             runners=self.sessions.runners(),
             complete=self.sessions.complete,

@@ -14,7 +14,7 @@ from gridagent.wire.sizes import Sizes
 
 #: Where a snapshot can be stored, nearest first.
 TIERS = ("memory", "disk", "remote")
-#: The tier of a `Snapshot` that is a slot: a rank's recent state, in memory that only its own node has.
+#: The tier of a `Snapshot` that is a slot: a rank's recent state, in the memory of its node or its buddy.
 SLOT = "slot"
 #: A rank knows its usual loss after the first of these, and a spike has lasted after the second.
 BASELINE_STEPS, SPIKE_STEPS = 20, 20
@@ -87,11 +87,27 @@ class Snapshot(Message):
     step: Count
     tier: str = "memory"
     bytes: int = 0
+    sender: str = ""  #: of a buddy's copy of a slot: the node from which it came
 
     @property
     def name(self) -> str:
         """The name that all its copies have in common."""
         return f"snapshot of series {self.series} rank {self.rank} epoch {self.epoch} step {self.step}"
+
+
+class SlotPart(Message):
+    """What a node sends to its buddy: one of a rank's slots, or the part that they have in common.
+
+    A common part replaces all of the rank's copies. An empty one only drops them.
+    """
+
+    series: Series
+    rank: Count
+    lineage: Annotated[str, msgspec.Meta(max_length=100)] = ""  #: equal for a common part and its slots
+    epoch: Count = 0
+    step: Count = 0  #: 0: the common part
+    bytes: Count = 0
+    omitted_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)] = 0  #: at its start
 
 
 class EscrowKey(Message):
@@ -216,6 +232,9 @@ class Protection(Message):
     mode_reason: str = ""
     slot_steps: int | None = None  #: between two of its slots; 0: it takes none now; None: it cannot
     why_no_slots: str = ""  #: although they are wanted
+    #: Set by its agent: between two slots that reach its buddy, or 0; and the steps that one takes for that.
+    sent_slot_steps: int = 0
+    sent_slot_lag_steps: int = 0
 
     @property
     def is_live(self) -> bool:

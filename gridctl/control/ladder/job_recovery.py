@@ -24,6 +24,7 @@ from gridctl.control.ladder.failed_growth import ranks_to_return_to
 from gridctl.control.ladder.hung import locate
 from gridctl.control.ladder.observer import JobObserver
 from gridctl.control.ladder.rungs import Rungs, is_used_up, rung_of
+from gridctl.control.runs.handover_plans import have_slots_failed
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.unasked import apply_by_policy, journal_ruling
 from gridctl.control.scheduler.allocations import Allocations
@@ -561,6 +562,7 @@ class JobRecovery:
             self._blame.bad_node(recovery, fault, observed),
             is_free=fault.is_outage or recovery.lowering is not None,
             saved=self._state.saved.get(self._job),
+            have_slots_failed=observed.job is not None and have_slots_failed(self._state, observed.job),
         )
         self._loss = ""
         for method in self._methods(recovery, fault, observed):

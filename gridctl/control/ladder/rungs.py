@@ -59,6 +59,7 @@ class Rungs:
         bad_node: A node that still answers, but that the ranks should leave; "" for none.
         is_free: A restart does not count against --max-restarts, since the script is not its cause.
         saved: The job's newest checkpoint.
+        have_slots_failed: A run has tried the slots of this stall, and may have used up the spares.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Rungs:
         *,
         is_free: bool = False,
         saved: Saved | None = None,
+        have_slots_failed: bool = False,
     ) -> None:
         self._poll = poll
         self._ops = ops
@@ -82,6 +84,7 @@ class Rungs:
         self._bad_node = bad_node
         self._is_free = is_free
         self._saved = saved
+        self._have_slots_failed = have_slots_failed
         self._request = Request(job=job, incident=incident, who=PROPOSER)
 
     async def plan(self, method: RecoveryMethod, fault: Fault) -> Plan:
@@ -127,7 +130,7 @@ class Rungs:
         await self._wait_for_stall()
         if fault.kind == "lost" and not self._poll.nodes[fault.node].reachable:
             await self._park_in_place()
-            return await self._plan(runbook=RECOVER_NODE, node=fault.node, assume_dead=True)
+            return await self._replace_lost_node(fault.node)
         if self._bad_node:
             # A doubtful node is better than none.
             with skip_if_refused(f"moving {self._job} off {self._bad_node}"):
@@ -165,6 +168,29 @@ class Rungs:
         if fault.kind == "lost" and not self._poll.nodes[fault.node].reachable:
             return await self._plan(runbook=RECOVER_NODE, node=fault.node, assume_dead=True, shrink=True)
         return await self._plan(runbook=RECOVER_RANK, shrink=True)
+
+    async def _replace_lost_node(self, node: str) -> Plan:
+        """Slots are only a short cut, so a try with them must not cost the snapshots their spares."""
+        try:
+            return await self._plan(runbook=RECOVER_NODE, node=node, assume_dead=True)
+        except Refused as error:
+            if error.code != "no-spare" or not self._have_slots_failed:
+                raise
+        await self._wait_for_idle_runners()
+        return await self._plan(runbook=RECOVER_NODE, node=node, assume_dead=True)
+
+    async def _wait_for_idle_runners(self) -> None:
+        """Wait until each of the job's idle runners has parked a spare, or does not try to."""
+        began_s = self._poll.clock.monotonic_s()
+        while (waited_s := self._poll.clock.monotonic_s() - began_s) < _PARK_S:
+            observed = self._observer.of(self._job)
+            idle = [r for r in observed.launch.answering if r.of.state == "idle"] if observed.launch else []
+            lacking = Counter(runner.node.name for runner in idle)
+            lacking -= Counter(_parked_for(self._job, observed, set(lacking)))
+            if not any(r.of.parking or waited_s < _PARK_BEGINS_S for r in idle if r.node.name in lacking):
+                return
+            await _pause(self._poll.clock, began_s)
+            await self._poll.poll_now(set(lacking))
 
     async def _plan(self, **fields: object) -> Plan:
         return await self._plan_request(replace(self._request, **fields))

@@ -115,12 +115,14 @@ async def plan_handover(inputs: Inputs, request: Request) -> Plan:
         raise Refused("other-tenant", why)
     copies = []
     if job.replication:
-        slots = job.state == "standing" and not _have_slots_failed(fleet.state, job)
+        slots = job.state == "standing" and not have_slots_failed(fleet.state, job)
         copies = await snapshot_copies(fleet.ops, job, job.replication.series, nodes, slots=slots)
-    return await _plan_handover(inputs, request, StoredSnapshots(copies, because))
+    last = fleet.steps.before(job.name, (rank.rank for rank in job.ranks), job.epoch + 1, 1)
+    streamed_steps = {rank: entries[-1].step for rank, entries in last.items() if entries}
+    return await _plan_handover(inputs, request, StoredSnapshots(copies, because, streamed_steps))
 
 
-def _have_slots_failed(state: JournalState, job: Job) -> bool:
+def have_slots_failed(state: JournalState, job: Job) -> bool:
     """Return whether a run has tried the slots of this stall. Only loading them shows some of their flaws."""
     stall = (run for run in state.runs_of(job.name) if run.plan.epoch_from == job.epoch and run.ended)
     snapshots = (state.plan(run.plan.id).back_to for run in stall if run.state != "done")

@@ -72,7 +72,8 @@ class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
     source: str  #: replica, snapshot, or `RESTART_FROM_SLOTS`
     steps: int = 0
     time_s: float = 0.0
-    node_steps: int = 0  #: if the job has slots: the steps that it loses with a whole node, and so its slots
+    has_slots: bool = False
+    node_steps: int = 0  #: if it has slots: the steps that it loses with a node; 0: those since a checkpoint
     why_no_slots: str = ""
 
     @property
@@ -82,10 +83,16 @@ class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
         most = f"up to {plural(self.steps, 'step')} ({units.duration(self.time_s)})"
         if self.source == RESTART_FROM_SLOTS:
             return f"a start-up and {most}, back to a slot; with its node, the steps since a checkpoint"
-        if self.node_steps:
-            return f"{most}, back to a slot; with its node, up to {plural(self.node_steps, 'step')}"
+        if self.has_slots:
+            return f"{most}, back to a slot; with its node, {self._node_text}"
         why = f"; it has no slots: {self.why_no_slots}" if self.why_no_slots else ""
         return f"{most}, back to a snapshot{why}"
+
+    @property
+    def _node_text(self) -> str:
+        if not self.node_steps:
+            return "the steps since a checkpoint"
+        return "no more" if self.node_steps == self.steps else f"up to {plural(self.node_steps, 'step')}"
 
 
 def _percent(share: float) -> str:

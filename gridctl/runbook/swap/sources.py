@@ -31,6 +31,8 @@ class StoredSnapshots(msgspec.Struct, frozen=True):
 
     copies: Sequence[Copy]
     because: str
+    #: By rank, the last step in its node's stream. A lost node's last status is older.
+    streamed_steps: Mapping[int, int] = {}
 
 
 class StateSources(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,7 +104,7 @@ def choose_snapshot(
     elif job.state != "standing" and not request.source and request.step < 0:
         offered = by_tier["disk"] or by_tier["remote"] or offered
     back = next((copy_set for copy_set in offered if request.step in (-1, _step(copy_set))), None)
-    if slots := _newer_slots(request, job, stored.copies, back):
+    if slots := _newer_slots(request, job, stored, back):
         live = Source(" or ".join(LIVE), False, None, stored.because)
         slot = Source(SLOT, True, _lost(job, slots), f"has step {_step(slots)}")
         return StateSources(back=slots, steps_lost=_lost(job, slots), sources=[live, slot])
@@ -118,28 +120,50 @@ def choose_snapshot(
 
 
 def _newer_slots(
-    request: Request, job: Job, copies: Sequence[Copy], back: Mapping[int, Copy] | None
+    request: Request, job: Job, stored: StoredSnapshots, back: Mapping[int, Copy] | None
 ) -> dict[int, Copy]:
     """Return, by rank, the best slots that cover all ranks, if they lose fewer steps than `back`.
 
-    They are for a stalled job whose request names no state. A slot has no signature, so only the node on
-    which its rank has run is believed.
+    They are for a stalled job whose request names no state.
     """
     names_state = request.source or request.step >= 0 or request.before_step >= 0 or request.traits.rolls_back
     if names_state or job.state != "standing":
         return {}
-    homes = {rank.rank: rank.node for rank in job.ranks}
+    believed = _believed_holders(request, job)
     slots = [
         copy
-        for copy in copies
-        if copy.snapshot.tier == SLOT and copy.node == homes.get(copy.snapshot.rank)
+        for copy in stored.copies
+        if copy.snapshot.tier == SLOT
+        and (copy.node, copy.snapshot.sender) == believed.get(copy.snapshot.rank)
         if _is_in_history(copy.snapshot, job)
     ]
     sets = _complete_sets(slots, job)
     # Only a repeated step whose losses are known can show state that no copy holds. That is worth one step.
-    reported = min(rank.step - 1 if rank.state == "standing" else rank.step for rank in job.ranks)
+    reported = min(
+        rank.step - 1 if rank.state == "standing" else max(rank.step, stored.streamed_steps.get(rank.rank, 0))
+        for rank in job.ranks
+    )
     best = next((one for one in sets if _step(one) <= reported), sets[0] if sets else {})
     return best if best and (back is None or _step(best) > _step(back)) else {}
+
+
+def _believed_holders(request: Request, job: Job) -> dict[int, tuple[str, str]]:
+    """Return, by rank, the only node whose slots count, and who must have sent them there.
+
+    A slot has no signature. So that is the rank's own node while it answers: it alone knows whether the rank
+    has disowned its slots. For a lost node it is the buddy, if a rank of the job waits there. Such a node
+    could spoil the model through its gradients anyway. Only one node can be assumed dead, and that is all
+    that the second holders of the stripes make up for.
+    """
+    waiting = {rank.node for rank in job.ranks if rank.state == "standing"}
+    believed = {}
+    for rank in job.ranks:
+        order = rank.protection.replication
+        if not (request.assume_dead and rank.node == request.node):
+            believed[rank.rank] = (rank.node, "")
+        elif order and order.buddy in waiting:
+            believed[rank.rank] = (order.buddy, rank.node)
+    return believed
 
 
 def newest_snapshots(copies: Sequence[Copy], job: Job) -> dict[int, Copy]:

@@ -4,21 +4,33 @@ import re
 from pathlib import Path
 
 from support.fleets.agents import wait_for
-from support.fleets.one_line import Training, Workstation
+from support.fleets.one_line import Launcher, Training, Workstation
 
 
-def wait_for_steps_after_a_snapshot(machine: Workstation, training: Training) -> None:
-    """A kill just after a snapshot repeats no step that both ranks have reported, and so proves nothing."""
-    lines = " ".join(machine.launchers[0].processes().values())
+def _snapshot_steps(launcher: Launcher) -> dict[Path, int]:
+    """Return the step of each snapshot in a node's memory."""
+    lines = " ".join(launcher.processes().values())
     folders = {Path(name) for name in re.findall(r"/\S*/gridctl-node-[^/\s]+", lines)}
+    files = (file for folder in folders for file in folder.glob("gridagent-*/*/*.snapshot"))
+    return {file: int(file.stem.rpartition("-")[2]) for file in files}
+
+
+def delete_snapshots(launcher: Launcher, after_step: int) -> None:
+    """Make a recovery prefer the slots, which a snapshot may otherwise happen to match."""
+    for file, step in _snapshot_steps(launcher).items():
+        if step > after_step:
+            file.unlink(missing_ok=True)
+
+
+def wait_for_steps_after_a_snapshot(machine: Workstation, training: Training, steps: int = 6) -> None:
+    """A kill just after a snapshot repeats no step that both ranks have reported, and so proves nothing."""
 
     def newest_step() -> int:
-        files = (file for folder in folders for file in folder.glob("gridagent-*/*/*.snapshot"))
-        return max((int(file.stem.rpartition("-")[2]) for file in files), default=0)
+        return max(_snapshot_steps(machine.launchers[0]).values(), default=0)
 
     begun_step = training.step()
     wait_for("a new snapshot", lambda: newest_step() > begun_step)
-    wait_for("steps after it", lambda: training.step() >= newest_step() + 6)
+    wait_for("steps after it", lambda: training.step() >= newest_step() + steps)
 
 
 def wait_until_it_goes_back(machine: Workstation) -> None:
@@ -31,12 +43,17 @@ def wait_until_it_goes_back(machine: Workstation) -> None:
 
 def wait_for_slots(machine: Workstation) -> int:
     """Return the steps between the job's slots, once all its ranks take them."""
+    return wait_for("all ranks take slots", lambda: _least(machine, "slot_steps"))
 
-    def steps() -> int:
-        ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
-        return min((rank["protection"].get("slot_steps") or 0 for rank in ranks), default=0)
 
-    return wait_for("all ranks take slots", steps)
+def wait_for_sent_slots(machine: Workstation) -> int:
+    """Return the steps between the slots that reach the buddies, once those of all ranks do."""
+    return wait_for("all slots are sent", lambda: _least(machine, "sent_slot_steps"))
+
+
+def _least(machine: Workstation, field: str) -> int:
+    ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
+    return min((rank["protection"].get(field) or 0 for rank in ranks), default=0)
 
 
 def judged_recoveries(machine: Workstation) -> list[dict]:

@@ -23,8 +23,8 @@ from support.samples.runbook_world import fleet, rank
 MEASURES = Measures(state_bytes=10**6, mtti_s=1e7)
 
 
-def job_with(costs, step_s=1.0, cadence=None, **more):
-    replication = cadence and Replication("ab" * 8, cadence)
+def job_with(costs, step_s=1.0, cadence=None, buddy_node="", **more):
+    replication = cadence and Replication("ab" * 8, cadence, buddy_node)
     protection = Protection(attempts=True, costs=costs, replication=replication, **more)
     ranks = {f"n{n + 1}": {"ranks": [rank(n, protection=protection, step_s_median=step_s)]} for n in range(3)}
     return jobs(fleet(**ranks).values())[0]
@@ -33,6 +33,23 @@ def job_with(costs, step_s=1.0, cadence=None, **more):
 def cadence_for(job, value=ADVISED, share=0.01):
     request = change(job, SNAPSHOTS, Wanted(value, "", share), MEASURES)
     return request and request.cadence
+
+
+@pytest.mark.parametrize(
+    ("buddy", "sent_steps", "lag_steps", "text"),
+    [
+        ("n2", 2, 1, "no more"),
+        ("n2", 2, 4, "up to 6 steps"),
+        ("n2", 20, 3, "up to 23 steps"),
+        ("n2", 98, 9, "up to 100 steps"),
+        ("n2", 0, 0, "up to 100 steps"),
+        ("", 0, 0, "the steps since a checkpoint"),
+    ],
+)
+def test_a_lost_node_costs_what_has_not_reached_its_buddy(buddy, sent_steps, lag_steps, text):
+    sent = {"sent_slot_steps": sent_steps, "sent_slot_lag_steps": lag_steps}
+    job = job_with(Costs(), cadence=Cadence(100), buddy_node=buddy, mode="snapshot", slot_steps=2, **sent)
+    assert budget.kill_loss(job).text == f"up to 3 steps (3.0 s), back to a slot; with its node, {text}"
 
 
 def budget_in(folder, text):
@@ -70,9 +87,9 @@ def test_only_a_job_without_a_budget_keeps_its_votes(step_s):
     assert cadence_for(job, Interval(7), share=0.0) == Cadence(7)
 
 
-def test_snapshots_leave_their_share_to_slots_on_one_node_but_checkpoints_keep_theirs():
-    def shares(slot_steps, node_count):
-        protection = Protection(attempts=True, costs=Costs(snapshot_s=0.1), slot_steps=slot_steps)
+def test_snapshots_leave_their_share_to_slots_that_replace_them_but_checkpoints_keep_theirs():
+    def shares(slot_steps, node_count, **more):
+        protection = Protection(attempts=True, costs=Costs(snapshot_s=0.1), slot_steps=slot_steps, **more)
         ranks = [rank(n, protection=protection, step_s_median=1.0) for n in range(3)]
         nodes = {f"n{n + 1}": {"ranks": ranks[n::node_count]} for n in range(node_count)}
         job = jobs(fleet(**nodes).values())[0]
@@ -81,6 +98,7 @@ def test_snapshots_leave_their_share_to_slots_on_one_node_but_checkpoints_keep_t
     assert shares(0, 1) == pytest.approx([0.0045, 0.0045])
     assert shares(3, 1) == pytest.approx([0.001, 0.0045])
     assert shares(3, 3) == pytest.approx([0.0045, 0.0045])
+    assert shares(3, 3, sent_slot_steps=3) == pytest.approx([0.001, 0.0045])
 
 
 def test_a_written_interval_is_kept_and_an_operators_setting_is_left_alone():

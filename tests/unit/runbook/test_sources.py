@@ -13,10 +13,10 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
-from gridctl.runbook import fence
+from gridctl.runbook import fence, replication
 from gridctl.runbook.replication import buddies
 from gridctl.runbook.standby import nodes_to_poll
-from gridctl.runbook.swap.selection import Selection, select
+from gridctl.runbook.swap.selection import Selection, members_of, select
 from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from support.samples.runbook_world import JOB, NOW, fleet, node, rank, spare, status
 
@@ -128,6 +128,53 @@ ALL_SLOTS = {number: [48, 49, 50] for number in range(3)}
 )
 def test_a_stalled_job_goes_back_to_the_slots_that_all_ranks_have(steps, reported, options, expected) -> None:
     assert with_slots(steps, reported, **options) == expected
+
+
+def without_n2(holder: str, sender: str, *, is_lost: bool = True, buddy: str = "n3", streamed: int = 49):
+    """Return the tier and step to which the job goes back, if `holder` has rank 1's slots from `sender`."""
+    protection = Protection(attempts=True, replication=Replication("0123abcd", Cadence(20), buddy))
+    nodes = fleet(
+        n1={"ranks": [rank(0, state="standing", protection=protection)]},
+        n2={"ranks": [rank(1, state="training" if is_lost else "lost", step=44, protection=protection)]},
+        n3={"ranks": [rank(2, state="standing", protection=protection)]},
+        n4={"spares": [spare()]},
+    )
+    nodes["n2"] = replace(nodes["n2"], reachable=not is_lost)
+    copies = [Copy("n1", Snapshot("0123abcd", number, 0, 40)) for number in range(3)]
+    for number, name, origin in ((0, "n1", ""), (1, holder, sender), (2, "n3", "")):
+        copies += [
+            Copy(name, Snapshot("0123abcd", number, 0, step, "slot", 0, origin)) for step in (44, 47, 50)
+        ]
+    request = Request(runbook="recover-node", job=JOB, node="n2", assume_dead=is_lost)
+    way = select(request, nodes, Policy(), snapshots=StoredSnapshots(copies, "", {1: streamed})).way
+    return way.snapshot.tier, way.snapshot.step
+
+
+@pytest.mark.parametrize(
+    ("holder", "sender", "options", "expected"),
+    [
+        ("n3", "n2", {}, ("slot", 47)),
+        ("n3", "n2", {"streamed": 46}, ("slot", 44)),  # to compare a step
+        ("n1", "n2", {}, ("memory", 40)),  # not the buddy
+        ("n3", "n1", {}, ("memory", 40)),  # rank 1 has not run on n1
+        ("n3", "", {}, ("memory", 40)),
+        ("n4", "n2", {"buddy": "n4"}, ("memory", 40)),  # the job has no rank there
+        ("n3", "n2", {"is_lost": False}, ("memory", 40)),  # n2 answers, so the rank has disowned them
+    ],
+)
+def test_a_lost_nodes_slots_are_taken_only_from_its_buddy(holder, sender, options, expected) -> None:
+    assert without_n2(holder, sender, **options) == expected
+
+
+@pytest.mark.parametrize(("tenant", "expected"), [("", "n2"), ("other", "")])
+def test_slots_are_not_encrypted_and_so_go_to_no_node_of_another_tenant(tenant: str, expected: str) -> None:
+    nodes = fleet(n1={"ranks": [rank(0)]}, n2={"ranks": [rank(1)], "attestation": "attested"})
+    nodes["n2"] = replace(nodes["n2"], tenant=tenant, guests_barred="")
+    (job,) = jobs(nodes.values())
+    order = Replication("0123abcd", Cadence(5), escrow="0" * 64)
+    expect, replicate = replication.steps(job, members_of(job, nodes), nodes, order)
+    assert replicate.calls[0].args["buddy"] == "n2"
+    assert [call.args["slots_buddy"] for call in expect.calls] == [expected, "n3", "n1"]
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=2, max_size=12))

@@ -5,7 +5,6 @@ import io
 import math
 import os
 import random
-import tempfile
 import weakref
 from types import SimpleNamespace
 
@@ -102,10 +101,7 @@ class Rank:
         assert not self.slots.why_not
 
     def fetched(self, wanted):
-        with tempfile.TemporaryFile() as file:
-            self.store.copy(wanted, file, MemoryClaim(0, ""))
-            file.seek(0)
-            return file.read()
+        return b"".join(self.store.as_file(wanted).pieces())
 
     def whole_steps(self):
         """Return the steps of the slots that the agent offers, after checking each."""

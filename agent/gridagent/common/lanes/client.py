@@ -2,7 +2,9 @@
 
 import contextlib
 import http.client
+import select
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -73,6 +75,9 @@ class PeerClient:
                 threading.Thread(target=self._retry, args=(path,), daemon=True).start()
         return self._on_any_path(request)
 
+    def close(self) -> None:
+        """End the connections that wait for further requests. This class has none."""
+
     def _retry(self, path: NetworkPath) -> None:
         with contextlib.suppress(*_FAILURES):
             self._connect(path).close()
@@ -108,7 +113,7 @@ class PeerClient:
         self._flow.promote("starved")  # the path works, so a queue may be serving only the other lanes
         return self._exchange(sock, request, has_another)
 
-    def _connect(self, path: NetworkPath) -> socket.socket:
+    def _connect(self, path: NetworkPath) -> ssl.SSLSocket:
         """Return a connection to the authenticated peer. No handshake goes in the background lane."""
         if path.remote == self._host:  # it may be a name, or on a network other than our first
             plain = socket.create_connection((self._host, self._port), _CONNECT_S)
@@ -123,21 +128,55 @@ class PeerClient:
         return sock
 
     def _exchange(self, sock: socket.socket, request: Request, impatient: bool) -> tuple[int, bytes]:
-        with contextlib.closing(http.client.HTTPConnection(self._host, self._port)) as connection:
-            connection.sock, lane = sock, self._flow.lane
-            sock.settimeout(self._timeout_s)
-            mark(sock, lane)
-            if impatient:
-                end_on_silence(sock, SILENCE_S)
-            headers = {LANE_HEADER: lane, "Content-Length": str(request.body_bytes)}
-            connection.request(
-                request.method, request.target, self._flow.slices(sock, request.body()), headers
-            )
-            with connection.getresponse() as response:
-                content = response.read(RESPONSE_BYTES_MAX)
-                if response.length:
-                    raise ConnectionError("the response was cut off")
-                return response.status, content
+        with sock:
+            return self._ask(sock, request, impatient)
+
+    def _ask(self, sock: socket.socket, request: Request, impatient: bool) -> tuple[int, bytes]:
+        connection = http.client.HTTPConnection(self._host, self._port)
+        connection.sock, lane = sock, self._flow.lane
+        sock.settimeout(self._timeout_s)
+        mark(sock, lane)
+        if impatient:
+            end_on_silence(sock, SILENCE_S)
+        headers = {LANE_HEADER: lane, "Content-Length": str(request.body_bytes)}
+        connection.request(request.method, request.target, self._flow.slices(sock, request.body()), headers)
+        with connection.getresponse() as response:
+            content = response.read(RESPONSE_BYTES_MAX)
+            if response.length:
+                raise ConnectionError("the response was cut off")
+            return response.status, content
+
+
+class StandingClient(PeerClient):
+    """Keeps its connections, since a handshake costs more than a small request. For one thread."""
+
+    def __init__(self, routes: Routes, holder: Holder, trust: Path, timeout_s: float, flow: Flow) -> None:
+        super().__init__(routes, holder, trust, timeout_s, flow)
+        self._idle: dict[NetworkPath, ssl.SSLSocket] = {}
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.popitem()[1].close()
+
+    def _on_path(self, path: NetworkPath, request: Request, has_another: bool) -> tuple[int, bytes]:
+        with contextlib.ExitStack() as on_error:
+            sock = on_error.enter_context(self._take_idle(path) or self._connect(path))
+            identity.peer_of(sock, self._trust, node=self._node)  # it may have been revoked since
+            status, content = self._ask(sock, request, has_another)
+            if status == 200 and sock.fileno() >= 0:
+                self._idle[path] = sock
+                on_error.pop_all()
+        return status, content
+
+    def _take_idle(self, path: NetworkPath) -> ssl.SSLSocket | None:
+        if (sock := self._idle.pop(path, None)) is None:
+            return None
+        incoming = select.poll()
+        incoming.register(sock, select.POLLIN)
+        if incoming.poll(0):  # the peer has closed it
+            sock.close()
+            return None
+        return sock
 
 
 def _refusal(status: int, content: bytes) -> OSError:

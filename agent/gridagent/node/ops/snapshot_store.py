@@ -2,7 +2,7 @@
 
 `TIER/SERIES/RANK-EPOCH-STEP.snapshot` appears atomically. The agent never decrypts one; the loader checks its
 digests. The memory tier also holds `RANK.draft` (being written by a rank), `RANK.wanted` (to be loaded by a
-rank), `senders` (the nodes whose snapshots are accepted) and perhaps `keeps-one` (see `set_keeps_one`).
+rank), `senders` (the nodes whose snapshots are accepted) and perhaps `keeps-one` and `slots-buddy`.
 A guest can enter no tier: its drafts and wanted snapshots pass through a folder of its own, its shelf.
 """
 
@@ -26,10 +26,11 @@ from gridagent.node.ops.slot_store import SlotStore
 from gridagent.node.users.rights import is_guest
 from gridagent.wire import Snapshot
 from gridagent.wire.owner import Owner
+from gridagent.wire.protection import SLOT
 
 #: The newest one may still be in transit to other nodes.
 MEMORY_KEPT = 2
-_KEEPS_ONE = "keeps-one"
+_KEEPS_ONE, _SLOTS_BUDDY = "keeps-one", "slots-buddy"
 #: A series is removed if no local rank writes it and it has received nothing for this long.
 _EXPIRY_S = {"memory": 3600.0, "disk": 7 * 86400.0}
 _FILE = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9]{1,18})\.snapshot")
@@ -106,6 +107,8 @@ class SnapshotStore:
 
     def open_wanted(self, wanted: Snapshot, owner: Owner | None) -> FileIO:
         """Take a fetched snapshot off the shelf of a rank that cannot see it. Raises `OpFailed` too."""
+        if wanted.tier == SLOT:
+            return self.slots.wanted.take(wanted, owner)
         path = self.shelf(wanted.series, owner) / f"{wanted.rank}.wanted"
         if not is_safe(path.parents[1]):
             raise OpFailed(f"{path.parents[1]} is not a folder owned by this user: remove it")
@@ -137,7 +140,9 @@ class SnapshotStore:
 
     def hand_over(self, wanted: Snapshot, owner: Owner | None) -> None:
         """Put a fetched snapshot on the owner's shelf."""
-        if owner and is_guest(owner) and (path := self.path(wanted, wanted=True)).exists():
+        if wanted.tier == SLOT:
+            self.slots.wanted.hand_over(wanted, owner)
+        elif owner and is_guest(owner) and (path := self.path(wanted, wanted=True)).exists():
             os.chown(path, owner.uid, owner.gid)
             path.replace(self.open_shelf(wanted.series, owner) / path.name)
 
@@ -186,6 +191,15 @@ class SnapshotStore:
         """Return the nodes set by `expect`."""
         path = self.roots["memory"] / series / "senders"
         return path.read_text().split("\n") if is_safe(self.roots["memory"]) and path.exists() else []
+
+    def set_slots_buddy(self, series: str, node: str) -> None:
+        """Let the series' slots, which are not encrypted, go to this node only; "": to none."""
+        write_file(self.folder("memory", series) / _SLOTS_BUDDY, node.encode(), 0o600)
+
+    def slots_buddy(self, series: str) -> str:
+        """Return the node set by `set_slots_buddy`."""
+        path = self.roots["memory"] / series / _SLOTS_BUDDY
+        return path.read_text() if is_safe(self.roots["memory"]) and path.exists() else ""
 
     def free(self, series: str) -> None:
         """Delete the series from memory."""

@@ -5,17 +5,19 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterable, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from io import FileIO
 from pathlib import Path
 from typing import Any, BinaryIO
+from urllib.parse import urlencode
 
 import msgspec
 
 from gridagent.common import identity
 from gridagent.common.host.fsync import atomic_write
-from gridagent.common.host.memory import MemoryClaim, pressure
-from gridagent.common.lanes.client import PeerClient
+from gridagent.common.host.memory import SMALL_BYTES, MemoryClaim, pressure
+from gridagent.common.lanes.client import PeerClient, Request, StandingClient
 from gridagent.common.lanes.pacing import Flow
 from gridagent.common.lanes.routes import Routes
 from gridagent.common.lanes.uploads import Assembly, upload
@@ -24,6 +26,7 @@ from gridagent.node.checkpoint import snapshot_signature
 from gridagent.node.checkpoint.orders import Orders
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.node.ops import arguments
+from gridagent.node.ops.slot_sender import SlotSenders
 from gridagent.node.ops.slot_store import JobUser
 from gridagent.node.ops.snapshot_store import MEMORY_KEPT, SnapshotStore
 from gridagent.node.sessions.server import Sessions
@@ -31,7 +34,7 @@ from gridagent.node.sessions.state import Session
 from gridagent.node.telemetry.spool import Spool
 from gridagent.wire import Ask, Holder, OpRequest, RankStatus, Replication, Series, Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt
-from gridagent.wire.protection import SLOT
+from gridagent.wire.protection import SLOT, SlotPart
 
 _PIECE_BYTES = 1 << 20
 #: Timeout for sending to a buddy: a base plus a second per `_SEND_BYTES_PER_S`; less than the rank waits.
@@ -55,6 +58,7 @@ class _Expect(_SeriesArgs):
     senders: list[str]
     tiers: list[str] = []  #: these must be usable
     keeps_one: bool | None = None  #: a sender's snapshot replaces its last; None: as before
+    slots_buddy: str | None = None  #: the node that may get this one's slots; "": none; None: as before
 
 
 class _Fetch(msgspec.Struct):
@@ -87,6 +91,7 @@ class Snapshots:
         self.snapshot_store, self._orders = snapshot_store, orders
         self._node, self._spool, self._trust = node, spool, trust
         self.routes = Routes("snapshots", addresses)
+        self.slot_senders = SlotSenders(snapshot_store.slots, self._connect_to_buddy)
         self._assemblies: dict[tuple[str, str, int, bool], Assembly] = {}  #: by sender, series, rank, wanted
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
         self._store_errors: dict[tuple[str, int, str], str] = {}  #: why the last store failed
@@ -105,22 +110,18 @@ class Snapshots:
     async def run(self, request: OpRequest) -> Any:
         """Run the operation: list returns the reachable `Snapshot`s, fetch copies one to the given node."""
         match arguments(request, KINDS[request.kind]):
-            case _Expect(series, senders, tiers, keeps_one):
+            case _Expect(series, senders, tiers, keeps_one, slots_buddy):
                 for tier in tiers:
                     await asyncio.to_thread(self.snapshot_store.folder, tier, series)
                 self.snapshot_store.expect(series, {*senders, *self.snapshot_store.senders(series)})
                 if keeps_one is not None:
                     self.snapshot_store.set_keeps_one(series, keeps_one)
-            case _Fetch(snapshot, node, url) if snapshot.tier == SLOT:
-                await self._fetch_slot(snapshot, Holder(node, url), request.deadline_s)
+                if slots_buddy is not None:
+                    self.snapshot_store.set_slots_buddy(series, slots_buddy)
             case _Fetch(snapshot, node, url):
-                with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
-                    if node == self._node:
-                        wanted = self.snapshot_store.path(snapshot, wanted=True)
-                        claim = MemoryClaim(snapshot.bytes, "the snapshot", wanted.parent)
-                        await asyncio.to_thread(_copy, file, snapshot.bytes, wanted, claim)
-                    else:
-                        await self._send(file, snapshot, Holder(node, url), request.deadline_s, wanted=True)
+                self.snapshot_store.slots.keep_only(snapshot)
+                fetch = self._fetch_slot if snapshot.tier == SLOT else self._fetch_snapshot
+                await fetch(snapshot, Holder(node, url), request.deadline_s)
             case _List(series, remote_ranks, slots):
                 found = self.snapshot_store.slots.listed(series) if slots else []
                 for tier in self.snapshot_store.roots:
@@ -130,18 +131,46 @@ class Snapshots:
                 await asyncio.to_thread(self.snapshot_store.free, series)
         return {}
 
+    async def _fetch_snapshot(self, snapshot: Snapshot, to: Holder, timeout_s: float) -> None:
+        with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
+            if to.node == self._node:
+                self.snapshot_store.slots.wanted.drop(snapshot)
+                wanted = self.snapshot_store.path(snapshot, wanted=True)
+                claim = MemoryClaim(snapshot.bytes, "the snapshot", wanted.parent)
+                await asyncio.to_thread(_copy, file, snapshot.bytes, wanted, claim)
+            else:
+                await self._send(file, snapshot, to, timeout_s, wanted=True)
+
     async def _fetch_slot(self, slot: Snapshot, to: Holder, timeout_s: float) -> None:
         slots = self.snapshot_store.slots
+        file = await asyncio.to_thread(slots.as_file, slot)
         if to.node == self._node:
-            wanted = self.snapshot_store.path(slot, wanted=True)
-            with atomic_write(wanted) as file:
-                await asyncio.to_thread(
-                    slots.copy, slot, file, MemoryClaim(slot.bytes, "the slot", wanted.parent)
-                )
+            slots.wanted.put(slot, file)
             return
-        with open(os.memfd_create("gridagent-slot"), "w+b") as file:
-            await asyncio.to_thread(slots.copy, slot, file, MemoryClaim(slot.bytes, "the slot"))
-            await self._send(file, slot, to, timeout_s, wanted=True)
+
+        def send(client: PeerClient, stop: threading.Event) -> None:
+            def pieces() -> Iterator[memoryview]:
+                for piece in file.pieces():
+                    if stop.is_set():
+                        raise OpFailed("sending the slot was cancelled")
+                    yield piece
+
+            client.send(Request("PUT", f"/v1/slot/wanted?{urlencode(plain(slot))}", slot.bytes, pieces))
+
+        await self._in_own_thread(send, to, timeout_s, Flow("urgent"))
+
+    async def receive_slot(
+        self, sender: str, slot: Snapshot | SlotPart, pieces: AsyncIterable[bytes]
+    ) -> None:
+        """Receive a slot for a rank to load, or a part to keep. Raises like `receive`."""
+        self._check_expected(sender, slot.series)
+        if isinstance(slot, SlotPart):
+            await self.snapshot_store.slots.copies.receive(sender, slot, pieces)
+        else:
+            await self.snapshot_store.slots.wanted.receive(slot, pieces)
+
+    def _connect_to_buddy(self, buddy: Holder) -> PeerClient:
+        return StandingClient(self.routes, buddy, self._trust, _SEND_TIMEOUT_S, Flow("replication"))
 
     async def handle_request(self, session: Session, ask: Ask) -> Any:
         """Answer a rank's request about snapshots or slots: see `Ask`. Raises `OpFailed`."""
@@ -178,7 +207,7 @@ class Snapshots:
         self, sender: str, snapshot: Snapshot, pieces: AsyncIterable[bytes], *, wanted: bool
     ) -> None:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
-        snapshot = self._admit(sender, snapshot)
+        snapshot = self._admit(sender, snapshot, wanted=wanted)
         if not wanted:
             await asyncio.to_thread(self._make_room_for_copy, snapshot)
         path = self.snapshot_store.path(snapshot, wanted=wanted)
@@ -196,7 +225,8 @@ class Snapshots:
         self, sender: str, snapshot: Snapshot, part: Part, pieces: AsyncIterable[bytes], *, wanted: bool
     ) -> Receipt:
         """Like `receive`, for one part."""
-        snapshot, key = self._admit(sender, snapshot), (sender, snapshot.series, snapshot.rank, wanted)
+        snapshot = self._admit(sender, snapshot, wanted=wanted)
+        key = (sender, snapshot.series, snapshot.rank, wanted)
         assembly = self._assemblies.get(key)
         if assembly is None or assembly.number < part.upload:
             if assembly:
@@ -233,8 +263,10 @@ class Snapshots:
         store = self.snapshot_store
         pids = {rank.job: rank.pid for rank in ranks}.values()  # in a fleet, each job has its own cgroup
         slots_bytes = store.slots.held_bytes()
+        if self._give_back_copies(pids):
+            return
         if slots_bytes and any(pressure(slots_bytes + store.held_bytes(), None, pid) for pid in pids):
-            store.slots.give_back()  # they go first, since they only save time
+            store.slots.give_back()  # they go before snapshots, since they only save time
             return
         if not (held_bytes := store.held_bytes()):
             return
@@ -247,6 +279,18 @@ class Snapshots:
                 self._spool.append("note", {"text": text})
                 return
 
+    def _give_back_copies(self, pids: Iterable[int]) -> bool:
+        """Drop the copies of slots if these ranks need the memory. Return whether that may be enough."""
+        slots = self.snapshot_store.slots
+        if (copies_bytes := slots.room.used_bytes) < SMALL_BYTES:
+            return False
+        all_bytes = copies_bytes + slots.held_bytes() + self.snapshot_store.held_bytes()
+        if not any(pressure(all_bytes, None, pid) for pid in pids):
+            return False
+        is_first_time = slots.room.is_open
+        slots.give_back_copies()
+        return is_first_time
+
     def _check_relief(self) -> None:
         """Raise `OSError` while what was given back would have to be given back again."""
         if self._given_back_bytes:
@@ -255,12 +299,17 @@ class Snapshots:
             MemoryClaim(self._given_back_bytes, what, folder, is_optional=True, pid=self._short_pid)
             self._given_back_bytes = 0
 
-    def _admit(self, sender: str, snapshot: Snapshot) -> Snapshot:
-        if sender not in self.snapshot_store.senders(snapshot.series):
+    def _admit(self, sender: str, snapshot: Snapshot, *, wanted: bool) -> Snapshot:
+        self._check_expected(sender, snapshot.series)
+        if wanted:
+            self.snapshot_store.slots.wanted.drop(snapshot)
+        return msgspec.structs.replace(snapshot, tier="memory")
+
+    def _check_expected(self, sender: str, series: str) -> None:
+        if sender not in self.snapshot_store.senders(series):
             raise Refused(
                 "forbidden", f"{self._node} expects no snapshots from {sender}: replicate the job again"
             )
-        return msgspec.structs.replace(snapshot, tier="memory")
 
     def sweep(self, sessions: Sessions) -> None:
         """Delete what ended jobs have left, and what running ones have no memory for."""
@@ -269,17 +318,16 @@ class Snapshots:
         self.snapshot_store.slots.drop_left(sessions.ranks(), time.monotonic())
         if not self.series:
             return
-        states = {
-            (replication.series, r.state)
-            for r in map(self._orders.vetted, sessions.ranks())
-            if (replication := r.protection.replication)
-        }
+        ranks = list(map(self._orders.vetted, sessions.ranks()))
+        states = {(order.series, rank.state) for rank in ranks if (order := rank.protection.replication)}
         written = {series for series, state in states if state in ("training", "standing")}
         for series in {series for series, state in states if state == "finished"} - written:
             self.snapshot_store.free(series)
         with contextlib.suppress(OSError):
             self.snapshot_store.sweep(written)
             self._give_back_if_short(sessions.ranks())
+        with contextlib.suppress(OSError, RuntimeError):  # the second: no thread can be started
+            self.slot_senders.follow(ranks, self.snapshot_store.slots_buddy)
 
     async def _listed(self, tier: str, series: str, ranks: set[int] | None) -> list[Snapshot]:
         try:
@@ -371,15 +419,22 @@ class Snapshots:
         self, file: BinaryIO, snapshot: Snapshot, to: Holder, timeout_s: float, *, wanted: bool
     ) -> None:
         target, flow = ("wanted", Flow("urgent")) if wanted else ("kept", Flow("replication"))
-        descriptor, stop = os.dup(file.fileno()), threading.Event()  # the thread may outlive this call
+        own = FileIO(os.dup(file.fileno()))  # the thread may outlive this call
 
-        def send() -> None:
-            client = PeerClient(self.routes, to, self._trust, min(timeout_s, _STALL_S), flow)
-            upload(client, f"/v1/snapshot/{target}", snapshot, descriptor, stop)
+        def send(client: PeerClient, stop: threading.Event) -> None:
+            with own:
+                upload(client, f"/v1/snapshot/{target}", snapshot, own.fileno(), stop)
 
-        pool = ThreadPoolExecutor(1)  # its own, so that a recovery never waits for a thread
-        sent = pool.submit(send)
-        sent.add_done_callback(lambda _: os.close(descriptor))
+        await self._in_own_thread(send, to, timeout_s, flow)
+
+    async def _in_own_thread(
+        self, send: Callable[[PeerClient, threading.Event], None], to: Holder, timeout_s: float, flow: Flow
+    ) -> None:
+        """Its own, so that a recovery never waits for a thread. The event tells it to stop."""
+        stop = threading.Event()
+        pool = ThreadPoolExecutor(1)
+        stall_s = min(timeout_s, _STALL_S)
+        sent = pool.submit(lambda: send(PeerClient(self.routes, to, self._trust, stall_s, flow), stop))
         try:
             await asyncio.wait_for(asyncio.wrap_future(sent), timeout_s)
         except (OSError, ValueError, identity.IdentityError, msgspec.MsgspecError) as error:

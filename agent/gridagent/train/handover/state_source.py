@@ -97,7 +97,8 @@ class StateSource:
         head, entries = self._snapshot
         if head.sharers:
             others = max(map(len, head.sharers.values())) - 1
-            MemoryClaim(others * sum(entry.nbytes for entry in entries.values()), "the rest of the snapshot")
+            rest_bytes = head.rest_bytes or others * sum(entry.nbytes for entry in entries.values())
+            MemoryClaim(rest_bytes, "the rest of the snapshot")
             entries = splitting.put_together(head, entries, world, secret, timeout_s)
         # A target compares SHA-256 digests of its whole state with what it has installed.
         if not self._runtime.is_owner and (head.sharers or head.hash != "sha256" or not head.digests):

@@ -36,6 +36,7 @@ class Proposal:
     is_ready: bool = False  #: for a snapshot out of turn
     asks: bool = False  #: for one, as after its script's save. It is taken if all are ready
     slot_steps: int = 0  #: between two slots, at least; 0: there are none
+    sent_steps: int = 0  #: the same for the slots that go to the nodes' buddies
 
 
 class SnapshotAgreement:
@@ -80,17 +81,26 @@ class SnapshotAgreement:
         """Return what all ranks want; None if one of them is gone."""
         began_s = time.monotonic()
         wishes = [own.takes_snapshot, own.is_ready, not own.asks, own.goes_back]
-        values = torch.tensor([*wishes, own.next_step, own.slot_steps, -own.slot_steps], device="cpu")
+        intervals = [own.slot_steps, -own.slot_steps, own.sent_steps, -own.sent_steps]
+        values = torch.tensor([*wishes, own.next_step, *intervals], device="cpu")
         options: Any = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MIN
         if not self._guarded(lambda: world_call("allreduce", [values], options).wait()):
             return None
-        are_all_due, are_all_ready, asks_nobody, goes_back, self._next_step, fewest, most = values.tolist()
+        are_all_due, are_all_ready, asks_nobody, goes_back, self._next_step, *intervals = values.tolist()
+        fewest, most, fewest_sent, most_sent = intervals
+        sent_steps = -most_sent if fewest_sent else 0
         slot_steps = -most if fewest else 0
         takes_snapshot = are_all_due or (are_all_ready and not asks_nobody)
         self._last_meeting = (self._runtime.step, time.monotonic())
         self._shortest_s = min(self._shortest_s, time.monotonic() - began_s)
-        return Proposal(bool(takes_snapshot), bool(goes_back), self._next_step, slot_steps=slot_steps)
+        return Proposal(
+            bool(takes_snapshot),
+            bool(goes_back),
+            self._next_step,
+            slot_steps=slot_steps,
+            sent_steps=sent_steps,
+        )
 
     def gather(self, values: list[int]) -> list[list[int]]:
         """After `meet`, return these values of every rank; nothing if one of them is gone."""

@@ -147,6 +147,9 @@ class Snapshots:
         request = msgspec.convert(args, wire.Replication)
         if request.cadence.memory_steps:
             self._folder = _folder(self._runtime.agent, request.series)
+        has_slots_buddy = request.buddy and request.cadence.slot_share
+        node = self._runtime.agent.request("node", {}, _TIMEOUT_S)["node"] if has_slots_buddy else ""
+        self.slots.sending.set_node(node)
         self.replication = request if request.cadence.memory_steps else None
         self._runtime.send_hello()
         return {}
@@ -199,6 +202,7 @@ class Snapshots:
             return
         self._agreement.choice = choose_mode(cadence, facts, do_all_agree=agreed.goes_back)
         self.slots.follow_agreement(agreed.slot_steps)
+        self.slots.sending.follow_agreement(agreed.sent_steps, agreed.slot_steps)
         if agreed.takes_snapshot and replication is not None:
             self._take(replication, is_agreed=True)
 
@@ -222,6 +226,7 @@ class Snapshots:
         if not 0 < steps < cadence.memory_steps:
             return own
         own = replace(own, slot_steps=steps, asks=own.asks or bool(slots.steps and slots.asks_for_basis()))
+        own = replace(own, sent_steps=slots.wanted_sent_steps(cadence, self._meter.usual_step_s))
         if slots.is_settling:
             return replace(own, next_step=min(own.next_step, self._runtime.step + _SETTLING_STEPS))
         return own
@@ -261,6 +266,8 @@ class Snapshots:
                 if may_split:
                     checksums = splitting.checksums(live)
                 entries = live
+            # The checksums of each rank, and then its node.
+            checksums.append(self.slots.sending.node_number)
             checksums_by_rank = self._agreement.gather(checksums) if may_split else []
         if entries is None:
             return
@@ -285,7 +292,10 @@ class Snapshots:
             self._storing = storing
             if self.slots.steps:
                 with self._pause:
-                    self.slots.take_basis(taken, entries, split, {})
+                    by_rank = dict(enumerate(checksums_by_rank))
+                    nodes = {rank: numbers[-1] for rank, numbers in by_rank.items()}
+                    stripes = splitting.split_for_slots(entries, runtime.rank, by_rank, nodes)
+                    self.slots.take_basis(taken, entries, stripes, {})
 
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
@@ -491,6 +501,9 @@ def _folder(link: Link, series: str) -> Path:
 
 def _open(link: Link, folder: Path, kind: str, snapshot: wire.Snapshot) -> FileIO:
     """Create a rank's `draft`, or take its `wanted` file. Raises `OSError` or `LinkError`."""
+    if snapshot.tier == SLOT:  # it is not encrypted, so it lies in no folder
+        slot: FileIO = link.request(kind, wire.plain(snapshot), _TIMEOUT_S)
+        return slot
     if not os.path.isdir(folder):  # Slurm and containers can give a job its own /dev/shm
         try:
             sent: FileIO = link.request(kind, wire.plain(snapshot), _TIMEOUT_S)

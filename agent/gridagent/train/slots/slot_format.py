@@ -40,6 +40,8 @@ class Common(msgspec.Struct, frozen=True, kw_only=True):
     elsewhere: list[str]
     sharers: dict[str, list[int]]
     facts: dict[str, str]  #: as in a `Shard`, if a restart may load the slots
+    doubled_bytes: tuple[int, int] = (0, 0)  #: at the start of the common part, and of each slot
+    rest_bytes: int = 0  #: as in `Head`
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True):
@@ -62,6 +64,14 @@ def place(entries: Iterable[StateEntry], start_bytes: int = 0) -> tuple[list[Pla
         placed.append((entry, start_bytes))
         start_bytes += aligned(entry.nbytes)
     return placed, start_bytes
+
+
+def place_doubled_first(entries: Sequence[StateEntry], doubled: set[str]) -> tuple[list[Placed], int, int]:
+    """Return what `place` does, in the order of `entries`, and where the doubled ones end."""
+    first, doubled_bytes = place(entry for entry in entries if entry.name in doubled)
+    rest, end_bytes = place((entry for entry in entries if entry.name not in doubled), doubled_bytes)
+    by_name = {placed[0].name: placed for placed in (*first, *rest)}
+    return [by_name[entry.name] for entry in entries], end_bytes, doubled_bytes
 
 
 def aligned(size_bytes: int) -> int:
@@ -167,17 +177,35 @@ def _refusing_damage() -> Iterator[None]:
 def read(file: BinaryIO, wanted: wire.Snapshot, claim: MemoryClaim) -> tuple[Head, dict[str, StateEntry]]:
     """Read a fetched slot as if it were a snapshot without digests. Raises `StateError` and `OSError`."""
     with _refusing_damage():
-        mark, common_bytes = FILE_HEAD.unpack(file.read(FILE_HEAD.size))
+        mark, common_bytes, omitted_common_bytes, omitted_slot_bytes = FILE_HEAD.unpack(
+            file.read(FILE_HEAD.size)
+        )
         if mark != FILE_MARK:
             raise StateError("another release of gridagent has written it")
         slot_start_bytes = FILE_HEAD.size + common_bytes
         common = _description(file, slot_start_bytes, Common)
         record = _description(file, file.seek(0, os.SEEK_END), Record)
         _check_identity(common, record, wanted)
-        entries = _entries(file, FILE_HEAD.size, common.frozen, claim)
-        entries |= _entries(file, slot_start_bytes, [*common.residents, *record.entries], claim)
-    head = Head("slot", record.step, kept=common.elsewhere, sharers=common.sharers, t_unix_s=record.t_unix_s)
-    return head, entries
+        if (omitted_common_bytes, omitted_slot_bytes) not in ((0, 0), common.doubled_bytes):
+            raise StateError("it lacks entries that no other node has")
+        frozen = _moved(common.frozen, omitted_common_bytes)
+        changing = _moved([*common.residents, *record.entries], omitted_slot_bytes)
+        entries = _entries(file, FILE_HEAD.size, frozen, claim)
+        entries |= _entries(file, slot_start_bytes, changing, claim)
+    omitted = [entry.name for entry, _ in (*common.frozen, *common.residents) if entry.name not in entries]
+    return Head(
+        "slot",
+        record.step,
+        kept=[*common.elsewhere, *omitted],
+        sharers=common.sharers,
+        t_unix_s=record.t_unix_s,
+        rest_bytes=common.rest_bytes,
+    ), entries
+
+
+def _moved(placed: list[Placed], omitted_bytes: int) -> list[Placed]:
+    """Return the places in a part whose start is omitted."""
+    return [(entry, at - omitted_bytes) for entry, at in placed if at >= omitted_bytes]
 
 
 def _description(file: BinaryIO, end_bytes: int, kind: type[T]) -> T:

@@ -59,9 +59,13 @@ class SlotLayout:
         #: Only an optimizer's step writes them. A script may write all else at any time.
         self.moments = [at for at in own if _is_moment(residents[at])]
         self.at_boundary = sorted(set(own).difference(self.frozen, self.moments))
-        frozen_places, self.frozen_bytes = slot_format.place(residents[at] for at in self.frozen)
-        changing = (residents[at] for at in (*self.at_boundary, *self.moments))
-        places, self.residents_bytes = slot_format.place(changing)
+        doubled = set(split.doubled)
+        unchanging = [residents[at] for at in self.frozen]
+        frozen_places, self.frozen_bytes, in_common_bytes = slot_format.place_doubled_first(
+            unchanging, doubled
+        )
+        changing = [residents[at] for at in (*self.at_boundary, *self.moments)]
+        places, self.residents_bytes, in_slot_bytes = slot_format.place_doubled_first(changing, doubled)
         self.moments_bytes = sum(residents[at].nbytes for at in self.moments)
         self.common = Common(
             series=first.series,
@@ -71,6 +75,8 @@ class SlotLayout:
             elsewhere=split.elsewhere,
             sharers=split.sharers,
             facts=facts,
+            doubled_bytes=(in_common_bytes, in_slot_bytes),
+            rest_bytes=sum(one.nbytes for one in residents if one.name in elsewhere or one.name in doubled),
         )
         self.common_bytes = slot_format.aligned(self.frozen_bytes + slot_format.described_bytes(self.common))
         record_bytes = int(_RECORD_GROWTH * slot_format.place(others)[1]) + _RECORD_SLACK_BYTES
@@ -229,6 +235,7 @@ class SlotRing:
         self.wait()
         for index in range(SLOT_COUNT):
             self.header.clear(index)
+        self.header.withdraw()
 
     def close(self) -> None:
         """Free the memory, although the agent and forked loader workers may still have it open."""

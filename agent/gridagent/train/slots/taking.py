@@ -32,6 +32,7 @@ from gridagent.train.rank.inventory import FILE_ENDS, FINGERPRINT, VARIABLES, St
 from gridagent.train.rank.quick_inventory import QuickInventory, StructureChanged
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.overlap import Overlap
+from gridagent.train.slots.sending import Sending
 from gridagent.train.slots.slot_format import NoRoom
 from gridagent.train.slots.slot_ring import SlotLayout, SlotRing
 from gridagent.train.slots.unchanged import FrozenWeights, Peek, untrained_parameters
@@ -66,6 +67,7 @@ class Slots:
         self.working_steps = 0  #: the same, or 0 while slots wait, as of the last agreement
         self.why_not = ""  #: this process takes none any more
         self.guard = ErrorBoundary("slots", self._give_up, logs=False)
+        self.sending = Sending()
         self._runtime = runtime
         self._meter = meter
         self._overlap = overlap
@@ -109,6 +111,11 @@ class Slots:
         if self.steps and (self.steps - 1) / _DRIFT < steps <= self.steps * _DRIFT:
             return self.steps
         return math.ceil(steps)
+
+    def wanted_sent_steps(self, cadence: wire.Cadence, step_s: float) -> int:
+        """Return the fewest steps between slots that go to the node's buddy; 0: none."""
+        share, snapshot_steps = cadence.slot_share, cadence.memory_steps
+        return self.sending.wanted_steps(share, step_s, snapshot_steps, has_idle_core=_has_idle_core())
 
     def follow_agreement(self, steps: int) -> None:
         """Take a slot after every so many steps from now on, or none."""
@@ -189,11 +196,15 @@ class Slots:
                 with self._runtime.agent.request("slots", args, _AGENT_S) as file:
                     _check_planned(layout.size_bytes)  # only now are the last process's slots free
                     self._ring = SlotRing(layout, file)
+                    self.sending.attach(self._ring.header, layout)
             except LinkError as error:  # the next basis tries again
                 trace.info("the agent gives no memory for slots: %s", error)
                 self._basis = None
             except Exception as error:
-                self.why_not = str(error)
+                if self.sending.gives_up_second_stripe(layout):
+                    self._basis = None
+                else:
+                    self.why_not = str(error)
 
         self._written = 0
         self._connection = self._runtime.agent.connections
@@ -225,11 +236,13 @@ class Slots:
 
     def _count_cost(self, ring: SlotRing) -> None:
         stalls_s = ring.stalls.take_s()
-        if self._written > _UNCOUNTED and device.current():  # its stalls include our own time
-            beside_s = 0.0 if _has_idle_core() else ring.copy_s
-            self._costs_s.extend(stall_s + beside_s for stall_s in stalls_s)
-        elif self._written > _UNCOUNTED:
-            self._costs_s.append(self._write_s + (self._waits.total_s if _has_idle_core() else ring.copy_s))
+        if self._written > _UNCOUNTED:
+            has_idle_core = _has_idle_core()
+            beside_s = 0.0 if has_idle_core else ring.copy_s + self.sending.cost_s
+            if device.current():  # its stalls include our own time
+                self._costs_s.extend(stall_s + beside_s for stall_s in stalls_s)
+            else:
+                self._costs_s.append(self._write_s + (self._waits.total_s if has_idle_core else beside_s))
         self._waits = Stopwatch()
 
     def _write(self, basis: _Basis, ring: SlotRing) -> None:
@@ -299,10 +312,12 @@ class Slots:
         """Take no more slots, and leave those that are there to a recovery."""
         self._basis = None
         self._settle()
+        self.sending.detach()
         self._ring = None
 
     def _close_ring(self) -> None:
         self._settle()
+        self.sending.detach()
         ring = self._ring
         self._ring = None
         if ring is not None:

@@ -54,6 +54,7 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     sharers: dict[str, list[int]] = {}
     hash: Hash = "sha256"  #: of a snapshot's entries, from which its `digests` follow
     t_unix_s: float = 0.0  #: when a snapshot was begun; 0: unknown
+    rest_bytes: int = 0  #: of a slot: the memory that it takes to add the sharers' parts
 
 
 def send(channel: Frames, head: Head, entries: Sequence[StateEntry] = ()) -> int:

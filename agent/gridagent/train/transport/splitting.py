@@ -28,6 +28,7 @@ CATEGORIES = ("parameters", "optimizer")
 SHARERS_MAX = 16
 #: So many small parameters are in the slots of all ranks that share them.
 _WITNESSES, _WITNESS_BYTES_MAX = 4, 64 << 10
+_COMPARED_BYTES = 1 << 20
 _TAG = 0x67726971
 
 
@@ -37,6 +38,7 @@ class Split:
 
     sharers: dict[str, list[int]] = field(default_factory=dict)  #: by category: the ranks, with this one
     elsewhere: list[str] = field(default_factory=list)  #: the entries that the others store
+    doubled: list[str] = field(default_factory=list)  #: those of its own that another node stores too
 
 
 def checksums(entries: Sequence[StateEntry]) -> list[int]:
@@ -70,10 +72,55 @@ def split(entries: Sequence[StateEntry], rank: int, checksums_by_rank: Mapping[i
     return found
 
 
+def split_for_slots(
+    entries: Sequence[StateEntry],
+    rank: int,
+    checksums_by_rank: Mapping[int, Sequence[int]],
+    nodes: Mapping[int, int],
+) -> Split:
+    """Like `split`, but give each entry a second holder on another node, if its sharers have several.
+
+    Args:
+        entries: See `split`.
+        rank: See there.
+        checksums_by_rank: See there.
+        nodes: By rank, a number for its node. A 0 among them rules out second holders.
+    """
+    if len(set(nodes.values())) < 2 or not all(nodes.values()):
+        return split(entries, rank, checksums_by_rank)
+    found = Split()
+    for at, category in enumerate(CATEGORIES):
+        own = checksums_by_rank[rank][at]
+        equal = [other for other, theirs in checksums_by_rank.items() if theirs[at] == own]
+        sharers, trained = _sharers_across_nodes(equal, rank, nodes), _trained(entries, category)
+        if len(sharers) < 2 or not trained:
+            continue
+        found.sharers[category] = sharers
+        loads_bytes = dict.fromkeys(sharers, 0)
+        for entry in sorted(trained, key=lambda entry: (-entry.nbytes, entry.name)):
+            first, *others = sorted(sharers, key=loads_bytes.__getitem__)
+            holders = [first, *(other for other in others if nodes[other] != nodes[first])][:2]
+            for holder in holders:
+                loads_bytes[holder] += entry.nbytes
+            if rank not in holders:
+                found.elsewhere.append(entry.name)
+            elif len(holders) > 1:
+                found.doubled.append(entry.name)
+    return found
+
+
+def _sharers_across_nodes(equal: list[int], rank: int, nodes: Mapping[int, int]) -> list[int]:
+    """Deal each node's ranks out to the groups in turn, so that each group has as many nodes as it can."""
+    by_node = sorted(equal, key=lambda other: (nodes[other], other))
+    groups = -(-len(equal) // SHARERS_MAX)
+    return sorted(by_node[by_node.index(rank) % groups :: groups])
+
+
 def with_witnesses(shared: Split, entries: Sequence[StateEntry], frozen: Collection[str]) -> Split:
     """Return the split for the slots after a snapshot: some parameters stay on every rank.
 
     No checksum shows that the replicas are still equal at a slot. `put_together` compares these instead.
+    None counts as doubled, so that a lost node's are compared too.
     """
     trained = [
         entry for entry in _trained(entries, "parameters") if entry.name not in frozen and entry.nbytes
@@ -81,7 +128,11 @@ def with_witnesses(shared: Split, entries: Sequence[StateEntry], frozen: Collect
     most_bytes = max(_WITNESS_BYTES_MAX, min((entry.nbytes for entry in trained), default=0))
     small = [entry.name for entry in trained if entry.nbytes <= most_bytes]
     witnesses = small[:: -(-len(small) // _WITNESSES) or 1]
-    return Split(shared.sharers, [name for name in shared.elsewhere if name not in witnesses])
+    return Split(
+        shared.sharers,
+        [name for name in shared.elsewhere if name not in witnesses],
+        [name for name in shared.doubled if name not in witnesses],
+    )
 
 
 def put_together(
@@ -112,14 +163,22 @@ def put_together(
                 sent = sender.submit(partial.send, outgoing, Head("part", head.step), entries)
                 received = partial.receive_entries(incoming, partial.receive(incoming))
                 sent.result()
-                both = sorted(received.keys() & own.keys())
-                differing += [name for name in both if entry_bytes(received[name]) != entry_bytes(own[name])]
-                whole |= received
+                both = sorted(received.keys() & whole.keys())
+                differing += [name for name in both if not _is_equal(received[name], whole[name])]
+                whole = received | whole
+                del received  # with two holders, it has tensors that are here already
     if differing:
         raise StateError(f"at step {head.step}, the replicas differed in {differing[0]}")
     if missing := set(head.kept) - whole.keys():
         raise StateError(f"no rank's snapshot of step {head.step} has {min(missing)}")
     return whole
+
+
+def _is_equal(one: StateEntry, other: StateEntry) -> bool:
+    """Compare as `bytes`, in pieces: views are compared value by value, and far more slowly."""
+    ours, theirs = memoryview(entry_bytes(one)), memoryview(entry_bytes(other))
+    pieces = (slice(at, at + _COMPARED_BYTES) for at in range(0, len(ours), _COMPARED_BYTES))
+    return len(ours) == len(theirs) and all(bytes(ours[piece]) == bytes(theirs[piece]) for piece in pieces)
 
 
 def _trained(entries: Sequence[StateEntry], category: str) -> list[StateEntry]:
