@@ -130,7 +130,9 @@ class ScriptDrill(Drill):
         self.home.policy_file.write_text(policy)
         self.client = controller_of(self.home)
         earlier = [("PYTHONPATH", str(script.release / "agent"))] if script.release else []
-        self.run = self._start(replace(self.job, env=(*script.env, *earlier)))
+        if script.release and '"--framework"' not in (script.release / "agent/gridagent/cli.py").read_text():
+            options = ("--auto",) * script.auto + script.options  # its name in the first releases
+        self.run = self._start(replace(self.job, env=(*script.env, *earlier), options=options))
 
     def _start(self, job: Job, name: str = "", hold: int = EPOCH_STEPS + 2) -> Run:
         job = replace(job, kind=str(self.script.path))
