@@ -206,7 +206,7 @@ class Session:
             runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
         )
         self._structure = StructureWatch(runtime, self.proofs)
-        self._modes = ModeWatch(runtime)
+        self._modes = ModeWatch(runtime, is_replacement=CONTEXT.spare is not None)
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)

@@ -64,6 +64,7 @@ def test_kills_at_any_moment_go_back_to_slots_and_change_no_weight(machine, scri
     assert "back to a slot" in " ".join(machine.do("jobs", "train").split())
     training.stop_soon()
     assert launcher.status() == 0
+    assert launcher.log.count("each rank keeps a slot") == 1
     assert "later losses may differ" not in launcher.log
     training.check_against_torchrun(machine.folder / "reference", *arguments)
 

@@ -192,14 +192,19 @@ _LASTING_S = 60.0
 
 
 class ModeWatch:
-    """Tells the agent, and the job's log, when the mode of recovery is first known or has changed."""
+    """Tells the agent, and the job's log, when the mode of recovery is first known or has changed.
 
-    def __init__(self, runtime: Runtime) -> None:
+    Args:
+        is_replacement: The rank's earlier process has spoken, so this one names only votes that last.
+    """
+
+    def __init__(self, runtime: Runtime, *, is_replacement: bool) -> None:
         self._runtime = runtime
         self._last: ModeChoice | None = None
-        self._printed: list[object] = []  #: the modes that the log has named, the newest last
+        #: The modes that the log has named, the newest last.
+        self._printed = [RecoveryMode.REPLICA, RecoveryMode.SNAPSHOT] if is_replacement else []
         self._due_s = 0.0
-        self._has_named_slots = False
+        self._has_named_slots = is_replacement
 
     def name_slots(self, steps: int) -> None:
         """Print the steps between the job's slots, once. 0: it has none yet."""
