@@ -130,7 +130,11 @@ def _is_abandoned(epoch: int, step: int, rewinds: Rewinds) -> bool:
 
 
 def newest_slots(
-    by_node: Mapping[str, Sequence[Snapshot]], homes: Mapping[int, str], after: Checkpoint, rewinds: Rewinds
+    by_node: Mapping[str, Sequence[Snapshot]],
+    homes: Mapping[int, str],
+    series: str,
+    after: Checkpoint,
+    rewinds: Rewinds,
 ) -> tuple[int, int] | None:
     """Return the generation and the step of the newest slots that all ranks have, if a checkpoint is older.
 
@@ -139,7 +143,7 @@ def newest_slots(
     ranks = defaultdict(set)
     for node, slots in by_node.items():
         for slot in slots:
-            if (slot.tier, slot.series, homes.get(slot.rank)) == (SLOT, after.series, node):
+            if (slot.tier, slot.series, homes.get(slot.rank)) == (SLOT, series, node):
                 ranks[slot.epoch, slot.step].add(slot.rank)
     usable = (
         (epoch, step)

@@ -17,6 +17,7 @@ from gridctl.journal.divergences import Divergences
 from gridctl.journal.drains import MirroredDrains, WaitingDrains
 from gridctl.journal.incidents import Incidents
 from gridctl.journal.keys import RecordKeys
+from gridctl.journal.lineages import Lineages
 from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.journal.proofs import ProofRecords
 from gridctl.journal.recoveries import JobEnds, Recoveries
@@ -158,6 +159,7 @@ class FoldedState:
         self.drains = MirroredDrains()
         self.approvals: dict[str, dict[str, Any]] = {}  #: id -> a request for a second person, as it stands
         self.marks = Marks()
+        self.lineages = Lineages()
         self.attestations = AttestationRecords()
         self.waiting_drains = WaitingDrains()
         self.rehearsals: dict[str, Rehearsal] = {}  #: by id, oldest first
@@ -210,6 +212,7 @@ class FoldedState:
             case Audit(what=_):
                 self._take_audit(data)
                 self.attestations.take(data)
+                self.lineages.take_audit(data)
                 self.maintenance.take(data, record.t_unix_s)
             case Note():
                 self.proofs.take_note(data)
@@ -235,6 +238,8 @@ class FoldedState:
         self.run_outlines[record.run] = RunOutline(
             record.run, self.plan_outlines[plan_id], state.state, state.started_unix_s, state.ended_unix_s
         )
+        if isinstance(record, StepRecord):
+            self.lineages.take_step(plan, record)
         if isinstance(record, StepRecord) and record.state == "done" and record.values:
             self._take_transfer(record.run, plan, state)
         if isinstance(record, StepRecord) and (record.step, record.state) == (PROVE_STEP, "started"):

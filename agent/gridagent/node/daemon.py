@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import gc
 import os
 import pwd
@@ -56,6 +57,7 @@ from gridagent.node.ops.power import PowerCaps
 from gridagent.node.ops.purge import Purge, Remains
 from gridagent.node.ops.replicas import AdmitReplica, RejoinSpare, StopReplica
 from gridagent.node.ops.reset import ResetNode
+from gridagent.node.ops.slot_claims import SlotClaims
 from gridagent.node.ops.snapshot_store import SnapshotStore
 from gridagent.node.ops.snapshots import KINDS, Snapshots
 from gridagent.node.ops.spares import SpareEnd, SparePark
@@ -450,12 +452,18 @@ class Daemon:
         else:
             self.spool.append("note", {"text": f"renewed the certificate of {peer}"})
 
+    @functools.cached_property
+    def _slot_claims(self) -> SlotClaims:
+        return SlotClaims(self.snapshots.snapshot_store.slots, self._orders, self.sessions.ranks)
+
     async def _on_session_request(self, session: Session, ask: Ask) -> Any:
         match ask.kind:
             case "meet":
                 return await self.meetings.meet(session.id, session.world_size, ask.args)
             case "shelf" | "room" | "draft" | "wanted" | "snapshot" | "slots" | "left_slots":
                 return await self.snapshots.handle_request(session, ask)
+            case "job_slots" | "claim_slot":
+                return self._slot_claims.answer(session, ask)
             case "snapshot_key":
                 return self.snapshot_keys.take(session)
             case "node":

@@ -107,6 +107,7 @@ class Item(Message):
     keys: list[str] | None = None
     groups: list[list[str]] = []  #: of an optimizer's scalars: the names of each group's parameters
     sharers: list[int] = []  #: other ranks that have the same, and whose manifests leave it out
+    is_unchecked: bool = False  #: a frozen weight that its slot took to be unchanged
 
 
 class Chunk(Message):
@@ -144,6 +145,7 @@ class Shard(Message):
     #: It holds what training has ended with. That is no step's boundary, so no job can continue from it.
     is_final: bool = False
     is_screened: bool = False  #: it has no NaN or infinity, except in tensors that began with them
+    is_from_slot: bool = False  #: so a restore must look for changes that slots miss
     # Added by the node's checkpoint server:
     node: Name = "-"
     key_id: Series = "00000000"

@@ -46,6 +46,14 @@ class Saved(Message):
     trouble: str = ""  #: why a tier besides this node's disk lacks this rank's part
 
 
+class JobSlots(Message):
+    """The slots that a job's present generation has on one node."""
+
+    series: str
+    epoch: int
+    steps: list[tuple[int, list[int]]]  #: each rank of that node, also a dead one, and the steps of its slots
+
+
 class StartAnswer(Message):
     """job.start: how the processes that have asked with these tokens begin."""
 

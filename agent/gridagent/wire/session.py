@@ -111,6 +111,8 @@ class Ask(Message, tag="ask"):
     snapshot  `Snapshot`, written there    {}
     slots     `Snapshot`, with the size    a descriptor of new memory for its slots
     left_slots `Snapshot`                  a descriptor of any rank's, to read, if it waits for a checkpoint
+    job_slots {}                           `JobSlots`, if it has a notice of its end
+    claim_slot `Snapshot`                  then a descriptor to read it from; None if it is claimed already
     snapshot_key  {}                       the key of the snapshot that it was told to load, once
     node      {}                           what every user may know of the node's status
     vault     {}                           the path of the checkpoint server's socket

@@ -34,6 +34,7 @@ from gridctl.assess.checkpoints import (
     schedule_of,
 )
 from gridctl.common.skipping import skip_if_refused
+from gridctl.control.checkpoints import left_slots
 from gridctl.control.checkpoints.key_audit import audited_release
 from gridctl.control.fleet.checkpoint_catalog import journal_checkpoint
 from gridctl.control.fleet.state import FleetState
@@ -311,11 +312,11 @@ class _Restore:
     async def attempt_slots(self, checkpoint: Checkpoint, series: Sequence[Checkpoint]) -> Trial | None:
         """Restore the slots that the last processes have left, if they are newer than the checkpoint."""
         rewinds = rewinds_of(series, self._fleet.state.marks)
-        homes = {member.rank: member.node for member in self._members}
-        found = newest_slots(await self._list_slots(checkpoint.series), homes, checkpoint, rewinds)
-        if found is None or found[0] >= self._epoch:
+        if (shard := await self._newest_slots(checkpoint, rewinds)) is None:
             return None
-        shard = replace(checkpoint.shards[0], epoch=found[0], step=found[1], parent=checkpoint.id)
+        if doubt := left_slots.doubt_since(self._fleet.state, checkpoint, self._names):
+            self._pass_over(shard, doubt)
+            return None
         loads = [to_session(m, "job.load_slots", shard.job, plain(shard), _TAKE_UP_S) for m in self._members]
         try:
             vitals = msgspec.convert(await self._operate_all(loads), list[Vitals])
@@ -325,12 +326,31 @@ class _Restore:
         except Refused as error:
             if error.code != "step-failed":
                 raise
-            text = f"{shard.job} goes back to its checkpoint, and not to its slots of step {shard.step}"
-            self._fleet.state.write(Note(job=shard.job, text=f"{text}: {error.text}"))
+            self._pass_over(shard, error.text)
             return None
         notes = sorted({text for one in vitals for text in one.notes})
+        self._epoch = max(self._epoch, shard.epoch + 1)  # no checkpoint may know of a recovery's generation
         await self._commit(checkpoint, shard, rewinds, slots=shard.step, notes=notes)
         return Trial(checkpoint.id, "restored", f"from the slots of step {shard.step}", losses[0], notes)
+
+    async def _newest_slots(self, checkpoint: Checkpoint, rewinds: Rewinds) -> Shard | None:
+        """Return what names the newest slots in the job's history, if there are any after the checkpoint."""
+        series, own_rewinds = left_slots.series_after(self._fleet.state, checkpoint, self._job.level)
+        if not series or checkpoint.job != self._job.name:
+            return None
+        homes = {member.rank: member.node for member in self._members}
+        by_node = await self._list_slots(series)
+        if (found := newest_slots(by_node, homes, series, checkpoint, [*rewinds, *own_rewinds])) is None:
+            return None
+        if series == checkpoint.series and found[0] >= self._epoch:  # after a restore that the journal lacks
+            return None
+        shard = checkpoint.shards[0]
+        order = replace(shard.order, series=series)
+        return replace(shard, order=order, epoch=found[0], step=found[1], parent=checkpoint.id)
+
+    def _pass_over(self, slots: Shard, why: str) -> None:
+        text = f"{slots.job} goes back to its checkpoint, and not to its slots of step {slots.step}: {why}"
+        self._fleet.state.write(Note(job=slots.job, text=text))
 
     async def _list_slots(self, series: str) -> dict[str, list[Snapshot]]:
         nodes = {name: self._nodes[name] for name in self._names}
@@ -353,7 +373,12 @@ class _Restore:
             return _failed_trial(checkpoint, error), []
         vitals = [v for node in loaded for v in node]
         if force or not _implausibility(self._fleet, checkpoint, vitals):
-            vitals += [Vitals(probe_loss=loss) for loss in await self._probe()]
+            try:
+                vitals += [Vitals(probe_loss=loss) for loss in await self._probe()]
+            except Refused as error:
+                if not checkpoint.shards[0].is_from_slot:  # only then is the probe a verdict on it
+                    raise
+                return _failed_trial(checkpoint, error), []
         return _judge(self._fleet, checkpoint, vitals), vitals
 
     async def _load(self, checkpoint: Checkpoint) -> list[Any]:
@@ -402,7 +427,7 @@ class _Restore:
         # On a full disk the next checkpoints fail and report it.
         with skip_if_refused("preparing the nodes for the next checkpoints"):
             await self._operate_all(checkpointing.expect_calls(job, orders, self._nodes, Schedule()))
-        self.audit("committed", checkpoint.id, rewinds={wanted.series: wanted.rewinds}, **details)
+        self.audit("committed", checkpoint.id, into=job, rewinds={wanted.series: wanted.rewinds}, **details)
         skips = self._fleet.state.divergences.skips(checkpoint.job)
         resumes = [
             to_session(

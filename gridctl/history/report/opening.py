@@ -169,12 +169,20 @@ class _Story:
             return ""
         plans = [self._plans[run.plan] for run in self._moved]
         if restarts := [plan for plan in plans if plan.traits.restarts]:
-            return f"; {_quote(restarts[-1].cost.basis)}"
+            return self._lost_by_restart(restarts[-1])
         # A job that trains on while its rollback is prepared loses those steps too.
         least = "at least " if any(plan.cost.steps_lost and not plan.standing for plan in plans) else ""
         lost = plural(sum(plan.cost.steps_lost for plan in plans), "step")
         worst = min(self._moved, key=lambda run: ("no", "", "unverified", "yes").index(run.identity))
         return f" and lost {least}{lost} (bit-identical: {worst.assurance or 'unknown'})"
+
+    def _lost_by_restart(self, plan: Plan) -> str:
+        """The plan counts from a checkpoint. Only the job's first step shows that it has loaded its slots."""
+        counted = [fault.steps_lost for fault in self._report.faults if fault.steps_lost is not None]
+        has_stepped = any(fault.has_first_step for fault in self._report.faults)
+        if has_stepped and counted and sum(counted) < plan.cost.steps_lost:
+            return f" and lost {plural(sum(counted), 'step')}"
+        return f"; {_quote(plan.cost.basis)}"
 
     def actions(self) -> Iterator[str]:
         incident, runs = self._incident, self._report.runs

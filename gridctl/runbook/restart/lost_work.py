@@ -4,7 +4,6 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.common.plural import plural
-from gridagent.wire.levels import CHECKPOINT
 from gridctl.assess.checkpoints import reason_unusable
 from gridctl.errors import Refused
 from gridctl.model.display.live import Saved
@@ -84,7 +83,7 @@ def resume_converted(conversion: Conversion, job: Job) -> Resume:
 
 
 def _unless_slots(job: Job | None) -> str:
-    has_slots = job and job.level == CHECKPOINT and all(rank.protection.slot_steps for rank in job.ranks)
+    has_slots = job and all(rank.protection.slot_steps for rank in job.ranks)
     return "; fewer if all ranks stay on their nodes, which have their slots" if has_slots else ""
 
 

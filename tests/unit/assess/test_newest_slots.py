@@ -30,10 +30,10 @@ def slots(rank, *steps, epoch=1, series=SERIES):
     ],
 )
 def test_all_ranks_need_one_step_on_their_own_nodes_after_the_checkpoint(by_node, rewinds, found):
-    checkpoint = SimpleNamespace(series=SERIES, epoch=1, step=10, world_size=2)
-    assert newest_slots(by_node, HOMES, checkpoint, rewinds) == found
+    checkpoint = SimpleNamespace(epoch=1, step=10, world_size=2)
+    assert newest_slots(by_node, HOMES, SERIES, checkpoint, rewinds) == found
 
 
 def test_a_job_of_another_size_loads_none():
-    checkpoint = SimpleNamespace(series=SERIES, epoch=1, step=10, world_size=3)
-    assert newest_slots({"a": slots(0, 12), "b": slots(1, 12)}, HOMES, checkpoint, []) is None
+    checkpoint = SimpleNamespace(epoch=1, step=10, world_size=3)
+    assert newest_slots({"a": slots(0, 12), "b": slots(1, 12)}, HOMES, SERIES, checkpoint, []) is None

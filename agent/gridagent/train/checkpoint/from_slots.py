@@ -10,11 +10,11 @@ from gridagent import wire
 from gridagent.common.local.agent_link import LinkError
 from gridagent.node.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.loading import install_copy
+from gridagent.train.checkpoint.probe_watch import ProbeWatch
 from gridagent.train.checkpoint.runs import EARLIER_RUNS
 from gridagent.train.rank.inventory import StateEntry, StateError, entry_bytes, received_tree
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.slot_format import MappedSlot
-from gridagent.train.slots.unchanged import FrozenWeights, untrained_parameters
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.transport import partial
 from gridagent.wire.protection import SLOT
@@ -40,8 +40,6 @@ class LoadedSlots:
         self.size_bytes = sum(entry.nbytes for entry in self.entries.values())
         if name := partial.diverged_entry(self.entries.values()):
             raise CheckpointError(f"{name} holds NaN or infinity")
-        self._frozen = FrozenWeights({})
-        self._misses = 0
 
     @property
     def outcomes(self) -> list[bytes]:
@@ -61,17 +59,13 @@ class LoadedSlots:
 
     def before_probe(self) -> None:
         """Note what the slots have taken to be unchanged."""
-        names = {entry.name for slot in self._slots for entry, _ in slot.common.frozen}
-        parameters = untrained_parameters(self._state)
-        self._frozen = FrozenWeights({name: one for name, one in parameters if name in names})
-        self._state.variables.look_for_misses()
-        self._misses = self._state.variables.misses
+        self._watch = ProbeWatch(
+            self._state, {one.name for slot in self._slots for one, _ in slot.common.frozen}
+        )
 
     def after_probe(self) -> None:
-        """Raise `CheckpointError` if the step has changed any of that. So may the steps before the slot."""
-        self._state.variables.look_for_misses()
-        if self._frozen.changed() or self._state.variables.misses != self._misses:
-            raise CheckpointError("the script has begun to change a variable in a way that slots miss")
+        """Raise `CheckpointError` if the step has changed any of that."""
+        self._watch.check()
 
 
 def _mapped(runtime: Runtime, shard: wire.Shard, rank: int) -> MappedSlot:

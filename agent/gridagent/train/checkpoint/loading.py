@@ -9,6 +9,7 @@ from torch import Tensor
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.plural import plural
 from gridagent.node.checkpoint.rpc import CheckpointError
+from gridagent.train.checkpoint.probe_watch import ProbeWatch
 from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.repartition import Repartition
 from gridagent.train.checkpoint.runs import EARLIER_RUNS
@@ -44,6 +45,8 @@ class LoadedState:
         self.last_checkpoint = self.shard.checkpoint
         self._is_resized = world_size != reader.world_size
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
+        self._unchecked = {item.name for item in saved if item.is_unchecked}
+        self._watch: ProbeWatch | None = None
         repartition = Repartition(reader, state, saved, rank, world_size)
         saved = [item for item in saved if item.name not in repartition.pieces]
         pieces = {}
@@ -84,10 +87,14 @@ class LoadedState:
             self._state.convert_to_present_size()
 
     def before_probe(self) -> None:
-        """Do nothing: a checkpoint has looked closely at all variables."""
+        """Note what a slot has taken to be unchanged. Other checkpoints have looked closely."""
+        if self.shard.is_from_slot:
+            self._watch = ProbeWatch(self._state, self._unchecked)
 
     def after_probe(self) -> None:
-        """Likewise."""
+        """Raise `CheckpointError` if the step has changed any of that."""
+        if self._watch:
+            self._watch.check()
 
     def _fit_fingerprint(self) -> None:
         """At another size, each rank has other shards, batches and random states."""

@@ -29,13 +29,20 @@ def key_of(item: Item, rank: int) -> str:
 
 
 def _with_shared_items(manifests: list[Manifest]) -> dict[int, Manifest]:
-    """Return the manifests by rank, each with the items that other ranks store for it."""
-    shared = defaultdict(list)
+    """Return the manifests by rank, each with the items that other ranks store for it.
+
+    The slots of all replicas have a few parameters in common. Raises `CheckpointError` if those differ.
+    """
+    items = defaultdict(dict, {one.shard.rank: {item.name: item for item in one.items} for one in manifests})
     for manifest in manifests:
         for item in manifest.items:
             for rank in item.sharers:
-                shared[rank].append(replace(item, at=-1, sharers=[]))
-    return {one.shard.rank: replace(one, items=[*one.items, *shared[one.shard.rank]]) for one in manifests}
+                known = items[rank].setdefault(item.name, replace(item, at=-1, sharers=[]))
+                if known.digest != item.digest:
+                    raise CheckpointError(
+                        f"at step {manifest.shard.step}, the replicas differed in {item.name}"
+                    )
+    return {one.shard.rank: replace(one, items=list(items[one.shard.rank].values())) for one in manifests}
 
 
 class ChunkReader:

@@ -23,10 +23,11 @@ from gridagent.common.notice import print_notice
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint import acceptance, runs
 from gridagent.train.checkpoint.run_keys import is_another_run
-from gridagent.train.checkpoint.saving import LIBRARIES, RUN_KEY, CheckpointSaver, provenance
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.injected import repeating_s, say
 from gridagent.train.rank.exit import requeue
+from gridagent.train.rank.provenance import LIBRARIES, RUN_KEY, provenance
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rank.saved_files import LostSteps
 from gridagent.train.step.ddp import bind_bucket_views

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import hashlib
 import importlib
 import logging
 import math
@@ -13,23 +12,21 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.common.local.agent_link import LIVENESS_SOCKETS
-from gridagent.common.redact import redacted_argv
 from gridagent.node.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.finite import DivergedError, FiniteCheck
 from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.common.job_store import StoreTimeout, ask_store
-from gridagent.train.common.support import version_of
 from gridagent.train.injected import SAVE_EVERY, SAVES_FOLDER, say_size
 from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.rank.own_saves import OwnSaves
-from gridagent.train.rank.process import Identity
+from gridagent.train.rank.provenance import provenance
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.state.shares import SHARES
 from gridagent.train.step.fsdp import fully_sharded
@@ -40,6 +37,7 @@ from gridagent.wire.checkpoint import CHECKPOINT_FORMAT
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.frozen import FrozenWeights
+    from gridagent.train.checkpoint.shards import Layout
     from gridagent.train.checkpoint.staging import Stager, StagingBuffer
     from gridagent.train.checkpoint.writer import CheckpointWriter
 
@@ -51,10 +49,6 @@ _LAST_S, _LAST_BYTES_PER_S = 600.0, 50e6
 #: The first checkpoint also waits for its staging memory, a second per this many bytes.
 _RESERVE_BYTES_PER_S = 500e6
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
-#: Among the facts of a shard: see `run_keys.py`.
-RUN_KEY = "run"
-#: Also among them: the releases of these, beside torch's.
-LIBRARIES = ("transformers", "accelerate", "peft", "lightning", "pytorch_lightning", "deepspeed")
 #: In place of a checkpoint's number: it is out of turn, goes to every tier, and waits for its copies.
 _URGENT = -1
 _SHRUNK = (
@@ -64,15 +58,11 @@ _SHRUNK = (
 _ORDER_S, _ORDER_POLL_S = 15.0, 0.02
 
 
-def provenance(identity: Identity) -> dict[str, str]:
-    """Return this process's `Shard.facts`."""
-    arguments = hashlib.sha256(ascii(redacted_argv(sys.argv[1:])).encode()).hexdigest()[:16]
-    return (
-        identity.facts()
-        | {"arguments": arguments}
-        | {package: version_of(package) for package in LIBRARIES if package in sys.modules}
-        | ({RUN_KEY: identity.run_key} if identity.run_key else {})
-    )
+class Outline(NamedTuple):
+    """What a shard needs to know of the live state, as of the last checkpoint. Any thread may read it."""
+
+    layout: "Layout"
+    caveats: list[str]
 
 
 def _can_start_threads() -> bool:
@@ -95,6 +85,9 @@ class CheckpointSaver:
         self._adopted: dict[int, CheckpointSaver] = {}  #: replaced as a whole, since other threads read it
         self.status: wire.Saving | None = None
         self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints in this state's history
+        self.begun_at = (-1, -1)  #: generation and step of the last that it has begun to write
+        self.outline: Outline | None = None  #: None until the first step under a schedule
+        self.models = b""  #: on rank 0: the last `Manifest.models`
         self.own_saves = OwnSaves()
         self._runtime, self._clock, self._lock = runtime, CheckpointTimer(runtime.rank), threading.Lock()
         self._connection: RpcConnection | None = None
@@ -108,7 +101,7 @@ class CheckpointSaver:
         self._stall_s = 0.0
         self._urgent_at = (-1, -1)  #: generation and step
         self._urgent: Future[tuple[str, str]] = Future()
-        self._finite = FiniteCheck()
+        self.finite = FiniteCheck()
         self._frozen: FrozenWeights | None = None
         self._recording = ErrorBoundary("record of the model's configuration")
         self._last_loss: float | None = None
@@ -136,7 +129,7 @@ class CheckpointSaver:
     def note_start(self) -> None:
         """Note the NaNs and infinities that the script has built its model with."""
         with ErrorBoundary("look at the first weights", logs=False):  # a checkpoint meets the same error
-            self._finite.allow(self._runtime.state, nan_too=not self._runtime.registry.recording.run)
+            self.finite.allow(self._runtime.state, nan_too=not self._runtime.registry.recording.run)
 
     def note_step(self, loss: float | None) -> None:
         """After the first step, note the infinities of callbacks and of the optimizer's new state."""
@@ -144,7 +137,7 @@ class CheckpointSaver:
         if self._first_step_s is None:
             self._first_step_s = time.monotonic()
             with ErrorBoundary("look at the first weights", logs=False):
-                self._finite.allow(self._runtime.state, nan_too=False)
+                self.finite.allow(self._runtime.state, nan_too=False)
 
     def configure(self, args: dict[str, Any]) -> Any:
         """Handle the command `checkpoint`."""
@@ -261,8 +254,8 @@ class CheckpointSaver:
         own = self._shard(self.status.order, None, 0.0)
         if self.status.step == step:  # a second shard would spoil that checkpoint
             raise CheckpointError(f"step {step} has a checkpoint already")
-        parent = next((name for taken, name in reversed(self.taken) if taken < step), "")
-        return replace(own, rank=rank, step=step, parent=parent)
+        self.begun_at = (own.epoch, step)
+        return replace(own, rank=rank, step=step, parent=self._parent_of(step))
 
     def _save(
         self, order: wire.Checkpointing, loss: float | None, step_s: float, due: Callable[[], int | None]
@@ -356,15 +349,18 @@ class CheckpointSaver:
 
     def _stager(self, *, is_final: bool = False) -> "Stager":
         from gridagent.train.checkpoint.frozen import FrozenWeights
-        from gridagent.train.checkpoint.shards import Placement
+        from gridagent.train.checkpoint.shards import Layout, Placement
         from gridagent.train.checkpoint.staging import Stager
 
         runtime, state, rank = self._runtime, self._runtime.state, self._rank
         entries = state.inventory(loaders=False) if is_final else self._boundary_entries()
         self._frozen = (self._frozen or FrozenWeights()) if self._has_present_format() else None
+        layout = Layout(state, runtime.world_size)
+        if not is_final:
+            self.outline = Outline(layout, state.caveats())
         return Stager(
             [entry for entry in entries if entry.name != SHARES],
-            Placement(state, rank, runtime.world_size, is_final=is_final),
+            Placement(layout, rank, runtime.world_size, is_final=is_final),
             overlap=self._overlap and not is_final,
             frozen=self._frozen,
         )
@@ -393,27 +389,26 @@ class CheckpointSaver:
         runtime = self._runtime
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
-        caveats = runtime.state.caveats()[:_CAVEATS_MAX]
+        shard = self.describe(order, runtime.step, runtime.state.caveats())
+        return replace(shard, loss="" if loss is None else repr(loss), step_s=step_s)
+
+    def describe(self, order: wire.Checkpointing, step: int, caveats: list[str]) -> wire.Shard:
+        """Describe this rank's shard of a step, given its state's caveats. Runs in any thread."""
+        runtime = self._runtime
+        caveats = caveats[:_CAVEATS_MAX]
         if runtime.tracking.failure:
             caveats.append(runtime.tracking.failure)
-        if skipped := [str(step) for step in runtime.skips if step < runtime.step]:
+        if skipped := [str(one) for one in runtime.skips if one < step]:
             caveats.append(f"the job has skipped step {', '.join(skipped)}")
         return wire.Shard(
-            *(
-                runtime.job,
-                order,
-                runtime.generation,
-                runtime.step,
-                runtime.rank,
-                runtime.world_size,
-                time.time(),
-            ),
-            parent=self.taken[-1][1] if self.taken else "",
+            *(runtime.job, order, runtime.generation, step, runtime.rank, runtime.world_size, time.time()),
+            parent=self._parent_of(step),
             facts=provenance(self._runtime.identity),
             caveats=[_SHRUNK, *caveats] if runtime.absent else caveats,
-            loss="" if loss is None else repr(loss),
-            step_s=step_s,
         )
+
+    def _parent_of(self, step: int) -> str:
+        return next((name for taken, name in reversed(self.taken) if taken < step), "")
 
     def _wait(self) -> None:
         """Wait for the previous checkpoint (back-pressure). Raises `CheckpointError` if it takes too long."""
@@ -433,6 +428,7 @@ class CheckpointSaver:
         if shard.rank == 0 and self._has_present_format():
             with self._recording:
                 models = record_models(self._runtime.state, self._runtime.registry.recording.run)
+        self.models = models
         stager.buffer = self._buffer_for(stager.size_bytes)
         each = {tier: getattr(shard.order.schedule, f"{tier}_each") for tier in wire.FURTHER_TIERS}
         tiers = [tier for tier, n in each.items() if n and (number == _URGENT or not number % n)]
@@ -442,13 +438,14 @@ class CheckpointSaver:
             shard,
             tiers,
             waits_for_copies=number == _URGENT,
-            finite=self._finite,
+            finite=self.finite,
             models=models,
         )
 
     def _take(self, shard: wire.Shard, number: int) -> None:
         began_s, stager = time.perf_counter(), self._stager()
         writer = self._writer(stager, shard, number)
+        self.begun_at = (shard.epoch, shard.step)
         written = writer.start()
         self._stores_frozen = stager.frozen.is_read_live
         sizes = {"size_bytes": stager.size_bytes, "frozen_bytes": stager.frozen.size_bytes}
@@ -473,7 +470,7 @@ class CheckpointSaver:
             threading.Thread(target=before[rank].close, daemon=True).start()  # it may still be writing
         for saver in self._adopted.values():
             saver.status, saver.taken = saver.status or wire.Saving(order), []
-            saver._finite = self._finite
+            saver.finite = self.finite
         return self._adopted
 
     def _take_adopted(self, own: wire.Shard, number: int) -> None:

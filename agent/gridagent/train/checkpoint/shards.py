@@ -9,7 +9,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -103,60 +103,90 @@ def digest_of(hashes: Iterable[str]) -> str:
     return hashlib.sha256("".join(hashes).encode()).hexdigest()
 
 
-class Placement:
-    """How a rank's tensors are sharded or replicated across ranks. In doubt, a tensor is rank-local.
+class _Spread(NamedTuple):
+    """How one tensor is spread over the ranks."""
 
-    `is_final`: the first replica stores the trained parameters, and the others' are not compared with them.
-    After its loop, a script often puts the best or averaged weights into the model on that rank alone.
-    """
+    sharding: tuple[Size, Any, Any] | None = None  #: its global shape, its mesh and its placements
+    is_replica: bool = False  #: all ranks have the whole of it
+    is_frozen: bool = False
 
-    def __init__(self, state: RankState, rank: int, world_size: int, *, is_final: bool = False) -> None:
-        self._is_final = is_final
-        self._rank, self._world_size = rank, world_size
-        self.needs: set[int] = set()  #: the other ranks that store an entry that was placed
-        self._names = recorded_names(state)
+
+class Layout:
+    """How a job's tensors are named, sharded and replicated, as of a boundary. It keeps none of them."""
+
+    def __init__(self, state: RankState, world_size: int) -> None:
+        self.names = recorded_names(state)
+        self._world_size = world_size
         self._replicated = {
             id(parameter)
             for ddp in state.replicas
             if ddp.process_group.size() == world_size and not (ddp._comm_hooks or ddp.parameters_to_ignore)
             for parameter in ddp.parameters()
         } - state.drifting()
-        #: An entry's name, or the prefix of a parameter's optimizer state -> (tensor, parameter).
-        self._tensors: dict[str, tuple[Any, Any]] = {}
+        #: By an entry's name, or by the prefix of a parameter's optimizer state.
+        self.spreads: dict[str, _Spread] = {}
         for name, module in state.modules.items():
             for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
-                self._tensors[f"{name}/{key}"] = (tensor, tensor)
+                self._add(f"{name}/{key}", tensor, tensor)
         for name, optimizer in state.optimizers.items():
             own = partitioned(optimizer)  # the parameters are replicated, and their state is not
             for index, parameter in enumerate(indexed(optimizer)):
-                self._tensors[f"{name}/{index}"] = (parameter, parameter)
+                self._add(f"{name}/{index}", parameter, parameter)
                 for key, value in optimizer.state.get(parameter, {}).items():
-                    self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
-        self._tensors |= {name: (tensor, None) for name, tensor in state.engine_tensors().items()}
+                    self._add(f"{name}/{index}/{key}", value, None if own else parameter)
+        for name, tensor in state.engine_tensors().items():
+            self._add(name, tensor, None)
+
+    def _add(self, name: str, tensor: Any, parameter: Any) -> None:
+        is_frozen = parameter is not None and not parameter.requires_grad
+        if not is_sharded(tensor):
+            self.spreads[name] = _Spread(None, id(parameter) in self._replicated, is_frozen)
+            return
+        is_partial = any(placement.is_partial() for placement in tensor.placements)
+        has_boxes = tensor.device_mesh.size() == self._world_size and not is_partial
+        sharding = (tensor.shape, tensor.device_mesh, tensor.placements) if has_boxes else None
+        self.spreads[name] = _Spread(sharding, False, is_frozen)
+
+
+class Placement:
+    """Where one rank's entries lie in the `Layout`, and who stores them. In doubt, a tensor is rank-local.
+
+    `is_final`: the first replica stores the trained parameters, and the others' are not compared with them.
+    After its loop, a script often puts the best or averaged weights into the model on that rank alone.
+    """
+
+    def __init__(
+        self, state: RankState | Layout, rank: int, world_size: int, *, is_final: bool = False
+    ) -> None:
+        self._is_final = is_final
+        self._rank, self._world_size = rank, world_size
+        self.needs: set[int] = set()  #: the other ranks that store an entry that was placed
+        layout = state if isinstance(state, Layout) else Layout(state, world_size)
+        self._names = layout.names
+        self._spreads = layout.spreads
 
     def is_frozen(self, entry: StateEntry) -> bool:
         """Return whether the entry is of a parameter that gets no gradient."""
         if entry.category != "parameters" or not entry.nbytes:
             return False
-        _, parameter = self._tensors.get(entry.name.partition(PART_MARK)[0], (None, None))
-        return parameter is not None and not parameter.requires_grad
+        return self._spread(entry.name.partition(PART_MARK)[0]).is_frozen
 
     def replicas_of(self, entry: StateEntry) -> int:
         """Return how many ranks have the same entry. One of them stores it."""
-        tensor, parameter = self._tensors.get(entry.name, (None, None))
-        if box := self._box(tensor):
+        spread = self._spread(entry.name)
+        if box := self._box(spread):
             return len(box[3])
-        return self._world_size if id(parameter) in self._replicated and not is_sharded(tensor) else 1
+        return self._world_size if spread.is_replica else 1
 
     def place(self, entry: StateEntry) -> tuple[Item, bool, bool]:
         """Return the entry's item, whether other ranks have the same, and whether this rank stores it."""
         names = self._names.get(entry.name, {})
         item = Item(entry.name, entry.category, entry.dtype, list(entry.shape), entry.nbytes, **names)
-        tensor, parameter = self._tensors.get(entry.name, (None, None))
-        if box := self._box(tensor):
+        spread = self._spread(entry.name)
+        if spread.sharding and (box := self._box(spread)):
             _, offset, replica, holders = box
-            item = replace(item, whole=list(tensor.shape), offset=list(offset))
-        elif id(parameter) in self._replicated and not is_sharded(tensor):
+            item = replace(item, whole=list(spread.sharding[0]), offset=list(offset))
+        elif spread.is_replica:
             item, replica, holders = replace(item, whole=item.shape), self._rank, range(self._world_size)
         else:
             return item, False, True
@@ -169,19 +199,16 @@ class Placement:
     def local_item(self, saved: Item) -> Item:
         """Return this rank's part of a shared tensor. Optimizer state not yet made follows its parameter."""
         assert saved.whole is not None
-        tensor, _ = self._tensors.get(saved.name) or self._tensors.get(
-            saved.name.rpartition("/")[0], (None, None)
-        )
-        box = self._box(tensor)
-        shape, offset = box[:2] if box and list(tensor.shape) == saved.whole else (saved.whole, ())
+        spread = self._spreads.get(saved.name) or self._spread(saved.name.rpartition("/")[0])
+        box = self._box(spread) if spread.sharding and list(spread.sharding[0]) == saved.whole else None
+        shape, offset = box[:2] if box else (saved.whole, ())
         return replace(saved, shape=list(shape), offset=list(offset))
 
-    def _box(self, tensor: Any) -> _Box | None:
-        if not is_sharded(tensor) or tensor.device_mesh.size() != self._world_size:
-            return None
-        if any(placement.is_partial() for placement in tensor.placements):
-            return None
-        return _box(tensor.shape, tensor.device_mesh, tensor.placements, self._rank)
+    def _spread(self, name: str) -> _Spread:
+        return self._spreads.get(name) or _Spread()
+
+    def _box(self, spread: _Spread) -> _Box | None:
+        return _box(*spread.sharding, self._rank) if spread.sharding else None
 
 
 def counted_bytes(state: RankState, entries: Iterable[StateEntry], rank: int, size: int) -> tuple[int, int]:

@@ -16,9 +16,10 @@ from typing import Any
 import msgspec
 
 from gridagent import wire
-from gridagent.train.checkpoint.saving import CheckpointSaver, provenance
+from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.common.costs import CostMeter
 from gridagent.train.common.job_store import StoreTimeout, ask_store
+from gridagent.train.rank.provenance import provenance
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.taking import Slots
 from gridagent.train.transport import partial, splitting

@@ -184,6 +184,11 @@ class Stager:
         """Copy all of it in this thread. Training must stand still until the checkpoint is written."""
         self._begin().finish()
 
+    def stage_from_host(self) -> None:
+        """Likewise for entries that are not the live state. It never waits for the device."""
+        while self._entries:
+            self._copy(self._entries.pop())
+
     def _begin(self) -> HostCopy[None]:
         entries = self._entries
         self._entries = []

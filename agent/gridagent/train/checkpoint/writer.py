@@ -74,6 +74,10 @@ class CheckpointWriter:
     def write_now(self) -> None:
         """Save in this thread, since Python may start no other while it ends. Raises `CheckpointError`."""
         self._stager.stage_now()
+        self.write_staged()
+
+    def write_staged(self) -> None:
+        """Likewise, once the stager has copied everything."""
         self._send()
         self._commit()
 

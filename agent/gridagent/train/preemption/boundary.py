@@ -24,6 +24,12 @@ _PAUSE_MIN_S, _REQUESTS_PER_S = 0.01, 20_000
 _STORE_S = 2.0
 
 
+def store_prefix(generation: int, name: str) -> str:
+    """Return the name of an agreement in the job's store."""
+    restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives them
+    return f"gridagent/preempt/{restarts}/{generation}/{name}"
+
+
 class CommonCheckpoint:
     """One rank's part. Its own thread calls `all_ready`, then `write`; the training thread `step_ended`.
 
@@ -33,14 +39,14 @@ class CommonCheckpoint:
     def __init__(self, runtime: Runtime, saver: CheckpointSaver, name: str) -> None:
         self._runtime, self._saver, self._generation = runtime, saver, runtime.generation
         ranks = sorted(set(range(runtime.world_size)).difference(runtime.absent))
-        restarts = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives them
-        prefix = f"gridagent/preempt/{restarts}/{self._generation}/{name}"
+        prefix = store_prefix(self._generation, name)
         self._agreement = StoreAgreement(job_store(), prefix, runtime.rank, ranks)
         self._is_deciding, self._step = False, -1
         self._saves = True
         self._decided, self._taken = threading.Event(), threading.Event()
         self.may_go_on = threading.Event()  #: the training thread waits for it at the boundary
         self.may_go_on.set()
+        self.is_reached_by_all = False  #: known only after `watch_others`
 
     @property
     def is_outdated(self) -> bool:
@@ -72,6 +78,17 @@ class CommonCheckpoint:
                 self._step = -1
                 raise CheckpointError("the ranks have not reached a common step boundary")
 
+    def watch_others(self, keeps_waiting: Callable[[], bool]) -> None:
+        """Find out, beside the write, whether all ranks reach the boundary. Call it after `all_ready`."""
+
+        def watch() -> None:
+            while not self._taken.wait(_POLL_S):
+                if not keeps_waiting():
+                    return
+            self.is_reached_by_all = self._agreement.greatest("reached", 0, keeps_waiting) is not None
+
+        threading.Thread(target=watch, name="gridagent-agreement", daemon=True).start()
+
     def write(self, keeps_waiting: Callable[[], bool]) -> Saved:
         """Return once all ranks have written their parts. Raises `CheckpointError`."""
         self.reach(keeps_waiting, saves=True)
@@ -81,6 +98,7 @@ class CommonCheckpoint:
         failed = self._agreement.greatest(
             "written", 0 if name else self._runtime.rank + 1, lambda: time.monotonic() < until_s
         )
+        self.is_reached_by_all |= failed is not None
         time.sleep(4 * self._agreement.pause_s)  # the others must read that before the store's host exits
         if not name or failed:
             raise CheckpointError(
@@ -114,10 +132,14 @@ class StoreAgreement:
     """Agrees on a number through the job's store, while the training threads use the process groups.
 
     The first of `ranks` reads the values of all, since a keyed store adds slowly.
+    A rank also gives its value, and reads, in place of those that it `speaks_for`.
     """
 
-    def __init__(self, store: Any, name: str, rank: int, ranks: Sequence[int]) -> None:
-        self._store, self._name, self._rank, self._ranks = store, name, rank, ranks
+    def __init__(
+        self, store: Any, name: str, rank: int, ranks: Sequence[int], speaks_for: Sequence[int] = ()
+    ) -> None:
+        self._store, self._name, self._ranks = store, name, ranks
+        self._own = {rank, *speaks_for}
         self._round: int | None = None
         self.pause_s = max(_PAUSE_MIN_S, len(ranks) / _REQUESTS_PER_S)
         self.is_broken = False  #: the store's host has ended
@@ -152,8 +174,9 @@ class StoreAgreement:
 
     def _exchange(self, key: str, value: int, keeps_waiting: Callable[[], bool]) -> int | None:
         store = self._store
-        keys = [f"{key}/{rank}" for rank in self._ranks] if self._rank == self._ranks[0] else []
-        store.set(f"{key}/{self._rank}", str(value))
+        keys = [f"{key}/{rank}" for rank in self._ranks] if self._ranks[0] in self._own else []
+        for rank in self._own:
+            store.set(f"{key}/{rank}", str(value))
         while not store.check([key]):
             if keys and store.check(keys):
                 store.compare_set(key, "", str(max(map(int, store.multi_get(keys)))))

@@ -2,6 +2,7 @@
 
 A rank that gets a signal trains on. Once all ranks have one, or the controller's order to stop, they write a
 checkpoint and the signal takes its course. A rank that stays alone with it can be moved meanwhile.
+If they are slow to reach a common boundary, `slot_checkpoint.py` saves an earlier step.
 """
 
 import atexit
@@ -22,6 +23,7 @@ from gridagent.runner.options import read_options
 from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.injected import HeldSignals, flush_files
 from gridagent.train.preemption.boundary import CommonCheckpoint
+from gridagent.train.preemption.slot_checkpoint import Boundary, SlotCheckpoint
 from gridagent.train.rank.exit import note_end, requeue
 from gridagent.train.rank.runtime import Runtime
 from gridagent.wire import plain
@@ -42,6 +44,9 @@ class Preemptions:
         self._lock = threading.Lock()
         self._open: tuple[CommonCheckpoint, ...] = ()  #: replaced as a whole, for the training thread
         self._stop: CommonCheckpoint | None = None
+        self._from_slots: SlotCheckpoint | None = None
+        self._step_s = 0.0
+        self._left = (0, saver.begun_at)  #: the first fields of `Boundary`
         self._number = 0  #: the signal to pass on; 0: none has arrived
         self._is_ordered = self._is_closed = False
         self._patient_until_s = 0.0
@@ -56,6 +61,7 @@ class Preemptions:
         runtime = self._runtime
         if runtime.link is None:
             return
+        self._left = (runtime.step, self._saver.begun_at)
         resumes = self._resumes_by_itself and (runtime.is_owner or runtime.resuming)
         if resumes or (runtime.is_owner and (runtime.identity.seat.home or self._takes_checkpoints())):
             self._signals.hold()
@@ -67,6 +73,7 @@ class Preemptions:
 
         To stop, it may not return.
         """
+        self._step_s = step_s
         if not self._open:
             return False
         reached = [one for one in self._open if one.step_ended(loss, step_s)]
@@ -81,6 +88,10 @@ class Preemptions:
         """Training has ended, so a signal that is held back now waits only for the script's last lines."""
         self._is_closed = True
         self._signals.let_through()
+        if (from_slots := self._from_slots) and self._saver.has_failed():  # perhaps over a peer's death
+            from_slots.finish(has_failed=True)
+        elif from_slots:
+            from_slots.cancel()
 
     def handle(self, args: dict[str, Any]) -> Any:
         """Handle the command `preempt`. Raises `CheckpointError`."""
@@ -150,8 +161,21 @@ class Preemptions:
         if before is None:
             note_end("stop", "" if number else f"stopped: {why}", -number if number else None)
             self._judged.clear()
+            self._watch_slots()
             threading.Thread(target=self._run, name="gridagent-preemption", daemon=True).start()
         runtime.send_hello()
+
+    def _watch_slots(self) -> None:
+        if self._is_closed:
+            return
+        self._runtime.send_hello()  # the agent gives slots only to a rank with a notice
+        self._from_slots = SlotCheckpoint(
+            self._runtime,
+            self._saver,
+            lambda: Boundary(*self._left, self._step_s),
+            lambda: not self._takes_checkpoints() or bool((stop := self._stop) and stop.is_reached_by_all),
+        )
+        self._from_slots.start()
 
     def _run(self) -> None:
         is_at_boundary = False
@@ -187,6 +211,7 @@ class Preemptions:
                 time.sleep(_POLL_S)
             if self._takes_checkpoints():
                 until_s = time.monotonic() + hold_s()
+                checkpoint.watch_others(lambda: checkpoint in self._open)
                 saved = checkpoint.write(lambda: not self._is_closed and time.monotonic() < until_s)
                 self._is_saved, self._verdict = True, f"checkpoint {saved.checkpoint} is written"
                 if saved.trouble:
@@ -198,7 +223,7 @@ class Preemptions:
                 checkpoint.reach(lambda: not self._is_closed and time.monotonic() < until_s, saves=False)
         except CheckpointError as error:
             if self._takes_checkpoints():
-                self._verdict = f"no checkpoint could be written: {error}"
+                self._verdict = f"no checkpoint could be written at a common step: {error}"
             if checkpoint.is_outdated or runtime.frozen:
                 self._patient_until_s = time.monotonic() + PATIENCE_S
                 return False
@@ -211,6 +236,10 @@ class Preemptions:
         runtime, number = self._runtime, self._number or signal.SIGTERM
         if runtime.preemption is None:
             return
+        if (from_slots := self._from_slots) and self._is_saved:
+            from_slots.cancel()
+        elif from_slots:
+            from_slots.finish()
         why = "; ".join(filter(None, (runtime.preemption.why, self._verdict)))
         is_common, is_handled = runtime.preemption.stopping, self._signals.is_handled(number)
         is_stuck = runtime.aborted or runtime.resuming  # no handler would run in time

@@ -29,6 +29,7 @@ from gridagent.train.common.costs import CostMeter, Stopwatch, Stored
 from gridagent.train.common.guard import ErrorBoundary
 from gridagent.train.rank.inventory import StateEntry, StateError, digests
 from gridagent.train.rank.own_saves import OwnSaves
+from gridagent.train.rank.provenance import provenance
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.agreement import Proposal, SnapshotAgreement
 from gridagent.train.slots import slot_format
@@ -295,7 +296,7 @@ class Snapshots:
                     by_rank = dict(enumerate(checksums_by_rank))
                     nodes = {rank: numbers[-1] for rank, numbers in by_rank.items()}
                     stripes = splitting.split_for_slots(entries, runtime.rank, by_rank, nodes)
-                    self.slots.take_basis(taken, entries, stripes, {})
+                    self.slots.take_basis(taken, entries, stripes, provenance(runtime.identity))
 
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
