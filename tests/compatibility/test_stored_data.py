@@ -16,6 +16,8 @@ from gridctl.trust.escrow import Escrow
 from support.marks import in_rotation
 
 *EARLIER, NEWEST = having("homes.tar.gz")
+#: JSON keys of a mode of recovery that no longer exists. The changelog has the upgrade step.
+REMOVED_KEYS = (".protection.sends_once", ".protection.costs.undo_s")
 
 
 @pytest.fixture
@@ -76,7 +78,10 @@ def test_the_job_resumes_from_the_checkpoint_and_the_snapshot(site, facts):
     site.reach(SNAPSHOT_STEP + 5)
     site.until(lambda: len(set(site.root.glob("n?/snapshots/*/*.snapshot")) - before) == 2)
     answers = site.json_keys(facts["json_keys"], **facts["ids"])
-    gone = {query: sorted(set(keys) - set(answers[query])) for query, keys in facts["json_keys"].items()}
+    gone = {
+        query: [key for key in sorted(set(keys) - set(answers[query])) if not key.endswith(REMOVED_KEYS)]
+        for query, keys in facts["json_keys"].items()
+    }
     assert {query: keys for query, keys in gone.items() if keys} == {}
 
     # A snapshot serves only its own run, so the stored ones get this run's name and replace its own.

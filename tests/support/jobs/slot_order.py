@@ -8,7 +8,6 @@ import contextlib
 import io
 import os
 import sys
-import tempfile
 import time
 from datetime import timedelta
 from types import SimpleNamespace
@@ -110,10 +109,8 @@ class Rank:
     def slot(self, step):
         assert step in self.whole_steps()
         (wanted,) = (one for one in self.store.listed(SERIES) if one.step == step)
-        with tempfile.TemporaryFile() as file:
-            self.store.copy(wanted, file, MemoryClaim(0, ""))
-            file.seek(0)
-            return slot_format.read(io.BytesIO(file.read()), wanted, MemoryClaim(0, ""))[1]
+        file = io.BytesIO(b"".join(self.store.as_file(wanted).pieces()))
+        return slot_format.read(file, wanted, MemoryClaim(0, ""))[1]
 
 
 class Torn(AssertionError):
