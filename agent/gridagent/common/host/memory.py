@@ -15,6 +15,8 @@ from typing import NamedTuple
 #: What is always left to the job: this share of the host's memory, of a cgroup's limit, and of a tmpfs.
 RESERVE_SHARE = 0.05
 _FOLDER_RESERVE_BYTES_MAX = 8 << 30
+#: A node's slots take at most these shares of its limit, and of what is free at its peak. So do their copies.
+SLOTS_LIMIT_SHARE, SLOTS_FREE_SHARE = 0.25, 0.5
 #: Besides that, an optional copy leaves its own size free for the script's own save, up to this share.
 _MARGIN_SHARE = 0.1
 #: In /dev/shm it leaves this share to loaders and NCCL, and on a disk this many times its size to the script.

@@ -8,13 +8,17 @@ import weakref
 from collections.abc import AsyncIterable, Iterator
 from typing import NamedTuple
 
-from gridagent.common.host.memory import SMALL_BYTES, MemoryClaim, limit_and_free_bytes
+from gridagent.common.host.memory import (
+    SLOTS_FREE_SHARE,
+    SLOTS_LIMIT_SHARE,
+    SMALL_BYTES,
+    MemoryClaim,
+    limit_and_free_bytes,
+)
 from gridagent.common.local.slot_memory import FILE_HEAD, FILE_MARK
 from gridagent.errors import Refused
 
 _COPIED_BYTES, _READ_BYTES = 16 << 20, 1 << 20
-#: All copies together take at most these shares of the memory limit, and of what is free at its peak.
-_LIMIT_SHARE, _FREE_SHARE = 0.25, 0.5
 #: Once they were given back, no large one is made for this long.
 _RELIEF_S = 600.0
 
@@ -139,5 +143,7 @@ class Room:
     def _fits(self, new_bytes: int) -> bool:
         limit_bytes, free_bytes = limit_and_free_bytes()
         used_bytes = self.used_bytes
-        allowed_bytes = min(_LIMIT_SHARE * limit_bytes, _FREE_SHARE * (free_bytes + used_bytes - new_bytes))
+        allowed_bytes = min(
+            SLOTS_LIMIT_SHARE * limit_bytes, SLOTS_FREE_SHARE * (free_bytes + used_bytes - new_bytes)
+        )
         return self.is_open and used_bytes <= allowed_bytes

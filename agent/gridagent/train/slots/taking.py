@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gridagent import wire
-from gridagent.common.host.memory import limit_and_free_bytes
+from gridagent.common.host.memory import SLOTS_FREE_SHARE, SLOTS_LIMIT_SHARE, limit_and_free_bytes
 from gridagent.common.local.agent_link import LinkError
 from gridagent.train.collectives import nccl
 from gridagent.train.common import device, trace
@@ -40,8 +40,6 @@ from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.splitting import Split
 
 _AGENT_S = 10.0
-#: A node's slots take at most these shares of its memory limit, and of what is free at the job's peak.
-_LIMIT_SHARE, _FREE_SHARE = 0.25, 0.5
 #: The first write to each slot maps its pages, and is not counted.
 _UNCOUNTED, _COSTS_MIN, _COSTS_KEPT = 3, 3, 15
 #: The interval is changed only once it is off by more than this factor.
@@ -378,7 +376,7 @@ def _has_idle_core() -> bool:
 def _check_planned(size_bytes: int) -> None:
     """Raise `MemoryError` unless so much for each of the node's ranks leaves the job enough."""
     limit_bytes, free_bytes = limit_and_free_bytes()
-    allowed_bytes = min(_LIMIT_SHARE * limit_bytes, _FREE_SHARE * free_bytes) / _local_ranks()
+    allowed_bytes = min(SLOTS_LIMIT_SHARE * limit_bytes, SLOTS_FREE_SHARE * free_bytes) / _local_ranks()
     if size_bytes > allowed_bytes:
         raise MemoryError(
             f"they need {size_bytes / 1e6:,.0f} MB of memory for each rank, and may take"
