@@ -65,9 +65,10 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
         wait_for("the recovery", lambda count=count: len(judged_recoveries(machine)) == count)
     assert {(run["identity"], run["repeats"]) for run in judged_recoveries(machine)} == {("yes", "identical")}
     wait_until_it_goes_back(machine)
+    wait_for_slots(machine)
     page = " ".join(machine.do("jobs", "train").split())
     assert "of the training time (steps" in page
-    assert re.search("back to a (slot|snapshot)", page)  # slots begin some steps after the snapshots
+    assert "back to a slot" in page
     check_accounts_agree(machine)
     assert "__composable_api" not in machine.launchers[0].log + json.dumps(judged_recoveries(machine))
     training.stop_soon()

@@ -101,6 +101,11 @@ def test_snapshots_leave_their_share_to_slots_that_replace_them_but_checkpoints_
     assert shares(3, 3, sent_slot_steps=3) == pytest.approx([0.001, 0.0045])
 
 
+def test_a_job_that_follows_its_written_interval_gets_no_new_order():
+    job = job_with(Costs(step_s=0.0045), cadence=Cadence(9, goes_back=True))
+    assert cadence_for(job, Interval(9)) is None
+
+
 def test_a_written_interval_is_kept_and_an_operators_setting_is_left_alone():
     costly = job_with(Costs(step_s=0.1))
     assert cadence_for(costly, Interval(7)) == Cadence(7, goes_back=True)
