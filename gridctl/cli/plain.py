@@ -1,6 +1,7 @@
 """`gridctl tui --plain`: the console line by line, for screen readers, dumb terminals and pipes."""
 
 import os
+import select
 import shlex
 import sys
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from gridctl.actions.catalog import PLACES, TASKS
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import emit, print_notice
 
+_SIGNAL_CHECK_S = 0.2
 _HELP = """\
 nodes FILTER lists the matching nodes; a leading colon, as in the console, is optional
 FILTER uses the syntax of --where: nodes risk>60 & rack~=r1
@@ -74,6 +76,10 @@ def _views() -> str:
 def _read_line() -> str:
     if sys.stdin.isatty():
         print("gridctl> ", end="", file=sys.stderr, flush=True)
+        # A Ctrl-C that comes just before a read, or that another thread receives, does not interrupt the
+        # read. Python acts on it only between two calls.
+        while not select.select([sys.stdin], [], [], _SIGNAL_CHECK_S)[0]:
+            pass
     return sys.stdin.readline()
 
 
