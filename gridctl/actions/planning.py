@@ -112,7 +112,7 @@ _FROM = Param(
     "source",
     "state from",
     "--from",
-    choices=("standby", "replica", "memory", "disk", "remote"),
+    choices=("standby", "slot", "memory", "disk", "remote"),
     required=False,
 )
 _SHRINK = Param.flag("shrink", "use no spare", "--shrink")

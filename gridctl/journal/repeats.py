@@ -40,7 +40,9 @@ class RepeatRecords:
 
 def is_compared_later(plan: Plan) -> bool:
     """Return whether the job computes steps again that the plan's own watch does not compare."""
-    repeats_aborted_step = plan.standing and plan.has_cutover and not plan.uses_snapshot
+    repeats_aborted_step = (
+        plan.standing and plan.has_cutover and not plan.uses_snapshot
+    )  # only in the history
     return plan.traits.restarts or plan.repeats_steps or repeats_aborted_step
 
 

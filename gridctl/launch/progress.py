@@ -40,9 +40,8 @@ _CAUSE_S = 10.0
 _REMEDIES = {
     "": ("gridctl is recovering the job", ""),
     "fence": ("gridctl ends that rank, and replaces it", "the rank was replaced"),
-    "replica": ("gridctl replaces the rank while the others wait", "the rank was replaced"),
     "standby": ("a standby takes the rank", "a standby took the rank"),
-    "snapshot": ("gridctl replaces the rank while the others wait", "the rank was replaced, from a snapshot"),
+    "snapshot": ("gridctl replaces the rank while the others wait", "the rank was replaced"),
     "shrink": ("the job goes on without that rank", "the job went on without that rank"),
     RESTART: ("gridctl restarts all ranks", "all ranks were restarted"),
 }

@@ -77,8 +77,8 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     epoch: int
     step: int
     state: str  #: training, `standing` (blocked), frozen, finished, lost, unknown (no answer from its node)
-    ward: int = -1  #: while blocked: the peer whose buddy state it holds
-    mark: str = ""  #: for a dead process: its last record of its small state
+    ward: int = -1  #: while blocked: the peer whose start-up recording it keeps
+
     gpus: list[int] = []
     step_s_median: float = 0.0
     t_step_unix_s: float = 0.0
@@ -144,10 +144,21 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
         return [f"rank {absent}{by.get(absent, '')}" for absent in self.absent]
 
     @property
+    def slot_order(self) -> Replication | None:
+        """Return the order for the job's slots, and for its snapshots if it takes any."""
+        found = filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES))
+        # A new process has an order for its slots alone at first.
+        return max(
+            found,
+            key=lambda order: (bool(order.cadence.memory_steps), bool(order.escrow), len(order.rewinds)),
+            default=None,
+        )
+
+    @property
     def replication(self) -> Replication | None:
         """Return the series and cadence of the job's snapshots."""
-        found = filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES))
-        return max(found, key=lambda order: bool(order.escrow), default=None)  # an older agent omits the key
+        order = self.slot_order
+        return order if order and order.cadence.memory_steps else None
 
     @property
     def checkpointing(self) -> Checkpointing | None:
@@ -193,7 +204,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
             why = next(r.protection.level_why for r in self.ranks if r.protection.level == level)
             facts.append(("level", f"{level}: {why}" if why else level))
         if told := next((rank.protection for rank in self.ranks if rank.protection.mode), None):
-            facts.append(("if a rank dies", f"{mode_phrase(mode_of(told))} ({told.mode_reason})"))
+            facts.append(("if a rank dies", mode_phrase(mode_of(told), told.mode_reason)))
         if sizes := self.sizes:
             ranks = self.world_size - len(self.absent)
             facts.append(("size", f"{ranks} of {sizes.full_ranks} ranks, within --nnodes {sizes.text}"))
@@ -353,12 +364,7 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
         for rank in node.status.ranks
         if rank.state in ACTIVE_STATES
     }
-    marks = now.status.marks  # a process's mark survives a restart of its agent
-    return [
-        msgspec.structs.replace(rank, mark=marks.get(rank.session, rank.mark))
-        for rank in gone
-        if (rank.job, rank.epoch) in live
-    ]
+    return [rank for rank in gone if (rank.job, rank.epoch) in live]
 
 
 def jobs(nodes: Iterable[Node]) -> list[Job]:
@@ -461,7 +467,6 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         step=rank.step,
         state=state if node.reachable else "unknown",
         ward=rank.ward,
-        mark=rank.mark,
         gpus=rank.gpus,
         step_s_median=rank.step_s_median,
         startup_s=rank.startup_s,

@@ -6,6 +6,7 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker, Cadence, Member, Schedule, Snapshot
+from gridagent.wire.protection import SLOT
 from gridctl.model.cluster.topology import Ranked
 from gridctl.model.recovery.sizes import Resize
 from gridctl.model.recovery.transfers import Transfer
@@ -17,7 +18,7 @@ NOT_TAKEN = "not-taken"
 PROPOSER = "gridctl"
 #: The blocker that every grow has: the order of summation changes.
 GROWN = "grown"
-#: The state of a dead rank lacks what only it changed after its vote, if anything.
+#: Only of plans in the history: a dead rank's rebuilt state could not be compared with the lost one.
 NOT_PROVEN = "not-proven"
 
 
@@ -68,12 +69,12 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
     """The move of one rank to another process."""
 
     rank: int
-    source: Member  #: sends the state: the rank's own process, or a donor replica if that has died
+    source: Member  #: sends the state: the rank's own process, or a donor if that has died
     target: Member
     origin: str = ""  #: the node that the rank leaves, where its launch command is registered
     origin_url: str = ""
     holder: str = ""  #: the session left there, frozen, once the new process trains; "": none
-    dead: bool = False  #: the rank's process has died; `source` is a surviving donor replica
+    dead: bool = False  #: the rank's process has died; `source` is a survivor that acts for it
     gpus: list[int] = []  #: at the origin
     allocation: str = ""  #: the Slurm job that the rank leaves there
 
@@ -238,8 +239,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def uses_snapshot(self) -> bool:
-        """Return whether all ranks go back to a snapshot."""
-        return any(move.source.state_from == "snapshot" for move in self.moves)
+        """Return whether all ranks go back to a slot or a snapshot."""
+        return self.back_to is not None
+
+    @property
+    def uses_slots(self) -> bool:
+        """Return whether all ranks go back to their slots."""
+        return (snapshot := self.back_to) is not None and snapshot.tier == SLOT
 
     @property
     def is_noisy(self) -> bool:
@@ -295,7 +301,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         left = {move.origin for move in self.moves if self.devices or move.origin != move.target.node}
         if self.traits.restarts and self.node in left:
             return f"{self._format(self.traits.purpose)}, without {', '.join(self.devices) or self.node}"
-        if self.standing and self.uses_snapshot:
+        if self.standing and self.moves and self.uses_snapshot and not self.uses_slots:
             return f"{self.job} resumes from a snapshot"
         becomes_other = self.traits.quorum or self.traits.restarts
         return self._format((self.traits if becomes_other else traits_of(self.requested_runbook)).purpose)

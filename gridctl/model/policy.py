@@ -129,7 +129,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     require_attestation: bool = False  #: the same as mode = "require" under [attestation]
     #: act without a person; off until a site arms it. "unattended": also where that loses steps
     auto: bool | Literal["unattended"] = False
-    #: `auto` rolls back to a snapshot if that loses at most this many steps
+    #: `auto` rolls back to a snapshot if that loses at most this many steps; slots may always be used
     auto_steps_lost_max: Annotated[int, usable(0, 1_000_000)] = 0
     #: a job shrinks only while no process computes the batches of more ranks than this, its own included
     shares_per_rank_max: Annotated[int, usable(1, 16)] = 2

@@ -2,12 +2,11 @@
 
 import math
 
-from gridagent.wire import Cadence, Costs
+from gridagent.wire import Costs
 from gridagent.wire.protection import RecoveryMode, mode_of
 from gridctl.model.display import units
 from gridctl.model.fleet import ACTIVE_STATES, Job
 from gridctl.model.recovery.budget import RESTART_FROM_SLOTS, KillLoss, Overhead
-from gridctl.model.recovery.protection import Interval, Wanted
 
 #: The rest is for what a rank cannot measure: its agent, and the caches that our code has displaced.
 _MEASURED_SHARE = 0.9
@@ -26,7 +25,6 @@ _REPORT_S = 0.25
 _PRECEDENCE = (
     RecoveryMode.QUORUM,
     RecoveryMode.SNAPSHOT,
-    RecoveryMode.REPLICA,
     RecoveryMode.RESTART,
 )
 
@@ -65,10 +63,9 @@ def snapshot_costs_s(job: Job) -> tuple[float, float]:
     )
 
 
-def should_go_back(job: Job, budget: float) -> bool:
-    """Return whether the job should do without votes, and recover from slots and snapshots."""
-    went_back = bool(job.replication and job.replication.cadence.goes_back)
-    return bool(budget) and (job.attempts or went_back)
+def can_take_slots(job: Job) -> bool:
+    """Return whether no rank is known to do without slots."""
+    return not why_no_slots(job) and all(rank.protection.slot_steps is not None for rank in job.ranks)
 
 
 def slot_share(job: Job, budget: float) -> float:
@@ -113,7 +110,7 @@ def _checkpoint_share(job: Job) -> float:
     return stall_s / (schedule.every_s or schedule.every_steps * step_s(job))
 
 
-def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhead | None:
+def overhead(job: Job, budget: float) -> Overhead | None:
     """Return what the job's protection costs now; None until its ranks have measured that."""
     costs, each_s = _costs(job), step_s(job)
     in_step_s = _least([one.step_s for one in costs]) + _guards_s(job)
@@ -122,27 +119,14 @@ def overhead(job: Job, budget: float, snapshots_wanted: Wanted | None) -> Overhe
     snapshots = 0.0
     if job.replication:
         snapshots = snapshot_costs_s(job)[0] / (job.replication.cadence.memory_steps * each_s)
-    obstacle = _why_votes_stay(job, snapshots_wanted)
-    has_votes = job_mode(job) is RecoveryMode.REPLICA
     return Overhead(
         steps=in_step_s / each_s,
         slots=_slots_take(job),
         snapshots=snapshots,
         checkpoints=_checkpoint_share(job),
         budget=budget,
-        obstacle=obstacle if has_votes else f"its steps take only {units.duration(each_s)}",
-        is_settling=has_votes and should_go_back(job, budget) and not obstacle,
+        obstacle=f"its steps take only {units.duration(each_s)}",
     )
-
-
-def _why_votes_stay(job: Job, snapshots_wanted: Wanted | None) -> str:
-    if snapshots_wanted is None or snapshots_wanted.value in (Interval(), Cadence()):
-        return "it takes no snapshots"
-    if not snapshots_wanted.budget:
-        return "an operator has set its snapshots"
-    if any(rank.protection.trouble for rank in job.ranks):
-        return "its snapshots fail"
-    return next((costs.obstacle for costs in _costs(job) if costs.obstacle), "")
 
 
 def kill_loss(job: Job) -> KillLoss | None:
@@ -152,13 +136,9 @@ def kill_loss(job: Job) -> KillLoss | None:
         return KillLoss(source=RESTART_FROM_SLOTS, steps=slots, time_s=slots * step_s(job))
     if mode in (RecoveryMode.RESTART, RecoveryMode.QUORUM):
         return None
-    if mode is RecoveryMode.REPLICA and not is_sharded(job):
-        return KillLoss(source="replica")
-    if job.replication is None or not (each_s := step_s(job)):
+    if not (each_s := step_s(job)):
         return None
-    steps = job.replication.cadence.memory_steps
-    if job.replication.cadence.overlaps:  # the newest may still be on its way
-        steps += math.ceil(snapshot_costs_s(job)[1] / each_s)
+    steps = _snapshot_steps(job)
     if slots := slot_steps(job):
         report_steps = math.ceil(_REPORT_S / each_s)  # a recovery repeats at least one step that was reported
         slots += report_steps
@@ -167,8 +147,24 @@ def kill_loss(job: Job) -> KillLoss | None:
         return KillLoss(
             source="snapshot", steps=slots, time_s=slots * each_s, has_slots=True, node_steps=node_steps
         )
-    why = next(filter(None, (rank.protection.why_no_slots for rank in job.ranks)), "")
-    return KillLoss(source="snapshot", steps=steps, time_s=steps * each_s, why_no_slots=why)
+    if not steps:
+        return None
+    return KillLoss(source="snapshot", steps=steps, time_s=steps * each_s, why_no_slots=why_no_slots(job))
+
+
+def why_no_slots(job: Job) -> str:
+    """Return why the job's ranks take no slots any more, or ""."""
+    return next(filter(None, (rank.protection.why_no_slots for rank in job.ranks)), "")
+
+
+def _snapshot_steps(job: Job) -> int:
+    """Return the most steps since a whole snapshot; 0 if the job takes none."""
+    if job.replication is None:
+        return 0
+    steps = job.replication.cadence.memory_steps
+    if job.replication.cadence.overlaps:  # the newest may still be on its way
+        steps += math.ceil(snapshot_costs_s(job)[1] / step_s(job))
+    return steps
 
 
 def _node_steps(job: Job, snapshot_steps: int, report_steps: int) -> int:
@@ -179,7 +175,8 @@ def _node_steps(job: Job, snapshot_steps: int, report_steps: int) -> int:
     if not all(one.sent_slot_steps for one in active):
         return snapshot_steps
     lag_steps = max(report_steps, *(one.sent_slot_lag_steps for one in active))
-    return min(snapshot_steps, max(one.sent_slot_steps for one in active) + lag_steps)
+    sent_steps = max(one.sent_slot_steps for one in active) + lag_steps
+    return min(snapshot_steps or sent_steps, sent_steps)
 
 
 def _costs(job: Job) -> list[Costs]:

@@ -134,7 +134,8 @@ def in_force(job: Job, what: str) -> set[Setting | None]:
     found: set[Setting | None] = set()
     for protection in (rank.protection for rank in job.ranks):
         if what == SNAPSHOTS:
-            found.add(protection.replication.cadence if protection.replication else None)
+            cadence = protection.replication.cadence if protection.replication else Cadence()
+            found.add(cadence if cadence.memory_steps else None)
         else:
             schedule = protection.saving.order.schedule if protection.saving else Schedule()
             found.add(schedule if schedule.every_steps else None)
@@ -179,11 +180,11 @@ def change(job: Job, what: str, wanted: Wanted, measures: Measures | None) -> Re
 
 
 def _cadence(job: Job, wanted: Wanted, measures: Measures | None) -> Cadence:
-    goes_back = budget.should_go_back(job, wanted.budget)
+    goes_back = bool(wanted.budget) and job.attempts
     slot_share = budget.slot_share(job, wanted.budget) if goes_back else 0.0
     if isinstance(every := wanted.value, Interval):
         steps = every.steps or math.ceil(every.time_s / step_s(job))
-        return Cadence(steps, goes_back=goes_back, slot_share=slot_share)
+        return Cadence(steps, slot_share=slot_share)
     assert measures is not None
     is_new = in_force(job, SNAPSHOTS) == {None}
     if wanted.budget:
@@ -196,7 +197,6 @@ def _cadence(job: Job, wanted: Wanted, measures: Measures | None) -> Cadence:
     cadence = Cadence(
         math.ceil(every_s / step_s(job)),
         overlaps=bool(wanted.budget),
-        goes_back=goes_back,
         slot_share=slot_share,
     )
     if is_new:
@@ -229,8 +229,7 @@ def _schedule(job: Job, wanted: Wanted, measures: Measures | None) -> Schedule:
         schedule = _with_advised_tiers(_within_memory(schedule, job, measures), job, measures)
     share = OVERHEAD
     if wanted.budget:
-        goes_back = bool(job.replication and job.replication.cadence.goes_back)
-        share = budget.saving_share(job, wanted.budget, goes_back=goes_back)
+        share = budget.saving_share(job, wanted.budget, goes_back=_goes_back(job))
     return replace(
         schedule, every_steps=0, every_s=_advised_checkpoints_s(job, measures, share, wanted.budget)
     )
@@ -251,13 +250,14 @@ def _advised_checkpoints_s(job: Job, measures: Measures, share: float, spends: f
     mtti_s = min(measures.mtti_s, MTTI_MAX_S) if job.sizes else measures.mtti_s
     best_s = min(daly_s(mtti_s, stall_s), CHECKPOINT_MAX_S)
     if spends:
-        early_share = share * (_EARLY_CHECKPOINT_SHARE if _goes_back_to_snapshots(job) else 1.0)
+        early_share = share * (_EARLY_CHECKPOINT_SHARE if _goes_back(job) and not job.sizes else 1.0)
         best_s = min(best_s, max(CHECKPOINT_S_MIN, busy_s / spends, stall_s / early_share))
     return float(math.ceil(max(best_s, stall_s / share, busy_s / BUSY_SHARE)))
 
 
-def _goes_back_to_snapshots(job: Job) -> bool:
-    return bool(job.replication and job.replication.cadence.goes_back and not job.sizes)
+def _goes_back(job: Job) -> bool:
+    """Return whether a kill takes the job back to its slots or snapshots, and not to a checkpoint."""
+    return job.attempts and job.replication is not None
 
 
 def host_copy_pause_s(job: Job, size_bytes: float) -> float:
@@ -274,7 +274,7 @@ def snapshot_copies(job: Job, cadence: Cadence) -> float:
 
 
 def _sharers(job: Job) -> int:
-    """Return how many ranks split a state at least: a rank knows of one replica, its buddy."""
+    """Return how many ranks split a state at least: a rank knows only whether it has a replica."""
     return 2 if job.attempts and not (budget.is_sharded(job) or job.absent) else 1
 
 
@@ -392,7 +392,7 @@ def _is_good_enough(now: Setting, best: Setting, wanted: Wanted) -> bool:
 
 def _manner(setting: Setting) -> tuple[float, ...]:
     if isinstance(setting, Cadence):
-        return setting.slot_share, setting.overlaps, setting.goes_back
+        return setting.slot_share, setting.overlaps
     return (setting.slot_share,)
 
 

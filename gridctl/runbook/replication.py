@@ -86,10 +86,20 @@ def steps(
 
     expect = list(map(prepare, sorted(buddy)))
     every = f"every rank takes a snapshot every {plural(cadence.memory_steps, 'step')}"
+    if not cadence.memory_steps:
+        every = "every rank keeps its slots, and takes no snapshot"
     return [
-        Step(name="buddies", text="prepare each node to store another node's snapshots", calls=expect),
+        Step(name="buddies", text="prepare each node to store another node's copies", calls=expect),
         Step(name="replicate", text=every, calls=list(map(order, members))),
     ]
+
+
+def lacks_buddies(job: Job) -> bool:
+    """Return whether the slots of a job on several nodes stay on those, since nobody has named buddies."""
+    orders = [rank.protection.replication for rank in job.ranks]
+    if len({rank.node for rank in job.ranks}) < 2 or not job.attempts or job.replication:
+        return False
+    return all(order and not order.buddy for order in orders)
 
 
 def _check_possible(job: Job, cadence: Cadence) -> None:
@@ -123,15 +133,18 @@ def build(
     if not every and (cadence.disk_steps or cadence.remote_steps):
         raise Refused("bad-request", "disk and remote snapshots are copied from memory: --every cannot be 0")
     if not every:
-        return _stop(job, members, nodes)
+        return _stop(job, members, nodes, series)
     _check_possible(job, cadence)
     size_bytes = sum(report.state_bytes.values())
     kept_bytes = int(protection.snapshot_copies(job, cadence) * size_bytes)
     protection.check_host_memory(job, nodes, kept_bytes, "snapshots")
     names = {member.node for member in members}
-    before = job.replication or Replication(series, Cadence())
+    before = job.slot_order or Replication(series, Cadence())
     wanted = _with_key(replace(before, cadence=cadence), job.tenant, escrow, series)
-    wanted = _signed_if_new(wanted, series, nodes)
+    is_new = job.replication is None or wanted.series == series
+    if is_new and wanted.escrow:  # an older series may have snapshots without a signature
+        is_signed = all(one.status.signs_snapshots for one in nodes.values() if one.status)
+        wanted = replace(wanted, is_signed=is_signed)
     buddy = buddies(names, nodes, tenant_domain.barred(job.tenant, names, nodes))
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
@@ -152,11 +165,9 @@ def build(
         )
     if not job.attempts:
         notes[0] = "the job does not use session.attempt(): it can be rolled back, but exits when a rank dies"
-    if wanted.series == series and not cadence.is_budgeted:  # else the first is taken at once
+    if is_new and not cadence.is_budgeted:  # else the first is taken at once
         first = (job.step // every + 1) * every
-        notes.insert(
-            1, f"NOT protected until the first snapshot: at a multiple of {every}, step {first} or later"
-        )
+        notes.insert(1, f"the first snapshot is at a multiple of {every}: step {first} or later")
     for tier in TIERS:
         if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
             notes.append(f"snapshots no longer go to {tier}: pass --{tier}-every to keep that tier")
@@ -166,9 +177,7 @@ def build(
 def _what_a_death_costs(cadence: Cadence) -> str:
     steps = plural(cadence.memory_steps, "step")
     most = f"{steps}, and those during the last snapshot's copy" if cadence.overlaps else steps
-    if cadence.goes_back:
-        return f"steps are no longer undone one by one: a rank that dies costs at most {most}"
-    return f"a rank that dies without a replica or standby costs at most {most}"
+    return f"a rank that dies without a usable slot costs at most {most}"
 
 
 def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) -> Replication:
@@ -179,26 +188,16 @@ def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) 
     return replace(settings, tenant=tenant, escrow=escrow, former_escrows=former)
 
 
-def _signed_if_new(settings: Replication, new_series: str, nodes: Mapping[str, Node]) -> Replication:
-    """An older series may have snapshots without a signature, which must stay usable."""
-    if settings.series != new_series or not settings.escrow:
-        return settings
-    return replace(
-        settings, is_signed=all(one.status.signs_snapshots for one in nodes.values() if one.status)
-    )
-
-
-def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobCommand:
+def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node], new_series: str) -> JobCommand:
     if job.replication is None:
         raise Refused("not-now", f"snapshots are not enabled for {job.name}")
     series = job.replication.series
-    stop = [to_session(m, "job.replicate", job.name, plain(Replication(series, Cadence()))) for m in members]
     names = sorted({member.node for member in members})
     free = [to_node(nodes[name], "snapshot.free", job.name, {"series": series}) for name in names]
     return JobCommand(
         members=members,
         steps=[
-            Step(name="replicate", text="all ranks stop taking snapshots", calls=stop),
+            *steps(job, members, nodes, Replication(new_series, Cadence())),
             Step(name="free", text="free the snapshot memory on the nodes", calls=free),
         ],
         notes=[

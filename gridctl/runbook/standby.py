@@ -89,6 +89,6 @@ def drop(request: Request, nodes: Mapping[str, Node]) -> JobCommand:
             Step(name="park", text="park a new spare in its place", calls=park, deadline_s=75.0),
         ],
         notes=[
-            f"if rank {request.rank} dies afterwards, its state comes from a replica or a snapshot, if at all"
+            f"if rank {request.rank} dies afterwards, its state comes from a slot or a snapshot, if at all"
         ],
     )

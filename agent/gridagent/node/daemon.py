@@ -277,7 +277,6 @@ class Daemon:
             spares=list(map(self._loans.vetted, self.sessions.spares())),
             runners=self.sessions.runners(),
             complete=self.sessions.complete,
-            marks=self.sessions.marks(),
             exits=self.sessions.accounts.exits(),
             exiting=self.sessions.accounts.exiting(),
             running_op=self.dispatcher.running,
@@ -460,7 +459,7 @@ class Daemon:
         match ask.kind:
             case "meet":
                 return await self.meetings.meet(session.id, session.world_size, ask.args)
-            case "shelf" | "room" | "draft" | "wanted" | "snapshot" | "slots" | "left_slots":
+            case "slot_order" | "shelf" | "room" | "draft" | "wanted" | "snapshot" | "slots" | "left_slots":
                 return await self.snapshots.handle_request(session, ask)
             case "job_slots" | "claim_slot":
                 return self._slot_claims.answer(session, ask)

@@ -65,15 +65,15 @@ from gridagent.train.rank.exit import close_at_exit, note_end, requeue
 from gridagent.train.rank.inventory import RankState, digests
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rehearsal.tracer import tracer_for
-from gridagent.train.replication.snapshots import Snapshots
+from gridagent.train.replication.snapshots import RankNeeds, Snapshots
 from gridagent.train.reporting.doubts import SaveWarnings
 from gridagent.train.reporting.report import ModeWatch, StructureWatch, build_hello, describe
 from gridagent.train.reporting.step_reports import StepReporter, as_number
 from gridagent.train.slots.overlap import Overlap
 from gridagent.train.slots.taking import Slots
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.fsdp import fully_sharded
-from gridagent.train.step.mode import RankFacts
+from gridagent.train.step.fsdp import fully_sharded, has_replicas
+from gridagent.train.step.mode import ModeChoice, choose_mode
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.step.skips import Skips
@@ -82,7 +82,6 @@ from gridagent.train.supervisors import REPORTER
 from gridagent.train.transport.partial import diverged_entry
 from gridagent.wire import levels
 from gridagent.wire.losses import LossWatch
-from gridagent.wire.protection import RecoveryMode
 from gridagent.wire.sizes import SizeLimits
 
 _log = logging.getLogger("gridagent.train")
@@ -200,8 +199,9 @@ class Session:
         self._slot_rounds = SlotRounds(runtime, self.saver, self._slots, self._meter)
         self.rebalancer = Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots, self._meter.in_step)
-        self.standbys = Standbys(runtime, self.feeds, self.attempts)
-        self.sharing = Shares(runtime, self.attempts.buddy_exchange, self.attempts.passes.trail)
+        self.standbys = Standbys(runtime, self.feeds, self.attempts, self._slots)
+        self.sharing = Shares(runtime, self.attempts.passes.trail)
+        self._is_sharded = not has_replicas(self.state, self.world_size)
         self.proofs = Proofs(
             runtime, self.feeds, self.attempts, self.standbys.check_loaders, lambda: CONTEXT.session is None
         )
@@ -533,10 +533,9 @@ class Session:
         loss = self._prefetched(loss)
         grad_norm = self._prefetched(grad_norm)
         if self.attempts.used:
-            self.attempts.end_step(self._check_variables)
+            self.attempts.end_step()
             self.sharing.check_step()
-        else:
-            self._check_variables()
+        self._check_variables()
         now_s = time.perf_counter()
         step_s = now_s - self.runtime.boundary_s
         self.runtime.boundary_s = now_s
@@ -567,7 +566,7 @@ class Session:
         elif self.runtime.mailbox.has_requests:
             self._at_boundary()
         if self.runtime.takeovers != takeovers:
-            self.loops.resume(self.runtime.step, restored=True)
+            self.loops.resume(self.runtime.step)
         with self._meter.in_step:
             with self._watching_signals:
                 self._preemptions.watch()
@@ -606,25 +605,28 @@ class Session:
             if not self.runtime.is_live:  # each save takes a close look, and there are no proofs
                 variables.step_ended(looks=False)
                 return
-            variables.effort = _EFFORT_WITH_BUDGET if self.snapshots.is_budgeted else 1.0
+            is_budgeted = self.snapshots.is_budgeted  # each snapshot then takes a close look
+            variables.effort = _EFFORT_WITH_BUDGET if is_budgeted else 1.0
             began_s = GUARD_TIME.now_s()
-            has_looked = variables.step_ended(looks=self.attempts.mode is not RecoveryMode.SNAPSHOT)
+            has_looked = variables.step_ended(looks=not is_budgeted)
             self._structure.step_ended(has_looked=has_looked)
             GUARD_TIME.count_since(began_s)
 
     def _protect(self, loss: float | None, step_s: float) -> None:
-        """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
+        """Pass the state at this boundary on to a slot, a snapshot, a standby and a checkpoint,"""
+        if self.runtime.is_owner:
+            self._measure_and_take_snapshot()
         if self.standbys.leader is not None:
             with self.standbys.guard:
                 self.standbys.step_ended()
-        if self.runtime.is_owner:
-            self._measure_and_take_snapshot()
         with self.saver.guard:
             self._take_checkpoint(loss, step_s)
         with self._reporting:
             self.doubts.name_what_saves_lack()
         with self.proofs.guard:
             self.proofs.step_ended(loss)
+        if self.runtime.is_owner:
+            self.snapshots.leave_boundary()
 
     def _take_checkpoint(self, loss: float | None, step_s: float) -> None:
         self.saver.note_step(loss)
@@ -636,37 +638,36 @@ class Session:
 
     def _measure_and_take_snapshot(self) -> None:
         with self._reporting:
-            has_votes = self.attempts.mode is RecoveryMode.REPLICA
-            self._meter.step_ended(has_votes=has_votes, obstacle=self._why_votes_are_needed)
+            self._meter.step_ended()
         is_healthy = self._losses.bad_loss is None
         is_resting = self.snapshots.is_resting
         with self.snapshots.guard:
             if not is_resting:
-                self.snapshots.step_ended(self._rank_facts(), is_healthy=is_healthy)
+                self.snapshots.step_ended(self._rank_needs(), is_healthy=is_healthy)
             if is_healthy:
                 self._slots.step_ended()
             if not self.runtime.is_live:
                 self._slot_rounds.step_ended(is_healthy=is_healthy)
-        if not is_resting or not self.runtime.step % _NOTICE_STEPS:
+        if not (is_resting and self.runtime.step % _NOTICE_STEPS and self._modes.choice):
             with self._reporting:
-                self._modes.step_ended(self.snapshots.choice, speaks_for_job=0 in self.ranks)
+                self._modes.step_ended(self._mode(), speaks_for_job=0 in self.ranks)
                 if 0 in self.ranks:
                     self._modes.name_slots(self._slots.working_steps)
 
-    def _rank_facts(self) -> RankFacts:
-        attempts = self.attempts
-        return RankFacts(
-            why_no_attempts=attempts.why_not_enabled,
-            why_votes=self._why_votes_are_needed(),
-            is_sharded=attempts.buddy_exchange.sharded,
+    def _rank_needs(self) -> RankNeeds:
+        return RankNeeds(
+            can_meet=self.attempts.enabled,
+            needs_each_step=self.standbys.stays,
+            needs_whole=self.sharing.possible,  # a dead rank's stripe would have no process to pass it on
+            waits_for_all=self.attempts.is_often_held,
         )
 
-    def _why_votes_are_needed(self) -> str:
-        if self.standbys.leader is not None:
-            return "a hot standby follows its steps"
-        if self.sharing.possible or self.runtime.absent:
-            return "it uses session.shares(), which needs the buddy's state of every step"
-        return self.attempts.why_votes_are_needed()
+    def _mode(self) -> ModeChoice:
+        return choose_mode(
+            why_no_waiting=self.attempts.why_not_enabled or self.attempts.loop_blocker,
+            why_no_slots=self._slots.why_not,
+            has_snapshots=self.snapshots.are_taken,
+        )
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
@@ -751,7 +752,7 @@ class Session:
             with self._reporting:
                 runtime.link.close(farewell)
         closing = ErrorBoundary("clean-up")
-        for close in (self.attempts.buddy_exchange.close, self.attempts.stop, self.state.variables.release):
+        for close in (self.attempts.stop, self.state.variables.release):
             with closing:
                 close()
         CONTEXT.session = None
@@ -838,8 +839,7 @@ class Session:
             self.state.checks.after_start_hooks()
             self.doubts.note_load()  # only now: the start hooks make some variables
             self.state.variables.end_takeover()
-            if not self.runtime.repeats_effects:  # otherwise released when the next step begins
-                FILE_GUARD.release()
+            FILE_GUARD.release()
             with FILE_GUARD.suspended():
                 for callback in self._callbacks:
                     self._run_callback(callback)
@@ -861,7 +861,13 @@ class Session:
 
     def hello(self) -> wire.Hello:
         """Return the first frame to the agent, also after a reconnect."""
-        return build_hello(self._parts, self.rebalancer.uneven, self._reporter.diverged)
+        return build_hello(
+            self._parts,
+            self._modes.choice,
+            portion=self.rebalancer.uneven,
+            diverged=self._reporter.diverged,
+            is_sharded=self._is_sharded,
+        )
 
     def report(self) -> wire.SessionReport:
         """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
@@ -925,7 +931,7 @@ def _watch_for_mismatches() -> None:
     def position() -> tuple[int, int, bool]:
         if (session := CONTEXT.session) is None:
             raise LookupError("training has ended")
-        return session.generation, session.step, session.attempts.is_voting
+        return session.generation, session.step, session.snapshots.is_meeting
 
     def found(text: str) -> None:
         if (session := CONTEXT.session) is not None:

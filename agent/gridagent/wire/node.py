@@ -30,8 +30,8 @@ class RankStatus(Message):
     #: `training`, `standing` (blocked in an aborted step, which no rank has applied or all will), `frozen`
     #: (a source after commit), `finished`, `lost`
     state: str = "training"
-    ward: int = -1  #: while it is blocked: the peer whose buddy state it stores
-    mark: str = ""  #: of a dead process: "STEP DIGEST", the last digest that it wrote of its small state
+    ward: int = -1  #: while it is blocked: the peer whose start-up recording it keeps
+
     t_step_unix_s: float = 0.0
     step_s_median: float = 0.0
     loss: float | None = None
@@ -131,7 +131,7 @@ class NodeStatus(Message):
     ranks: list[RankStatus] = []
     spares: list[SpareStatus] = []
     complete: bool = True  #: False: sessions of the previous agent process may still reconnect
-    marks: dict[str, str] = {}  #: session -> RankStatus.mark, of processes that this agent does not know
+
     exits: list[RankExit] = []  #: the newest ends of ranks, including those before the agent's start
     exiting: list[str] = []  #: jobs of which a process has disconnected and has no exit yet
     running_op: str = ""

@@ -29,7 +29,6 @@ class Prove(Message):
     steps: int = STEPS_MIN
     ttl_s: float = 120.0
     recovery: bool = False  #: also try what a recovery after a kill would do
-    donor: str = ""  #: the session that would rebuild the rank's state; it gets the command too
     keeps: bool = False  #: the target keeps steps that differ for a second spare, and tries no others
     referee: bool = False  #: the source is that first spare, and the target is the second
 
@@ -50,7 +49,5 @@ class Proof(Message):
     spare_erred: bool = False  #: the spare's repeat agrees with the rank, and not with its own first try
     unverified: list[str] = []
     no_recovery: str = ""  #: why a kill would end the job
-    no_replica: str = ""  #: why another rank could not supply this one's state
     recorded_bytes: int = 0
     structure: str = ""  #: see `Protection.structure`
-    must_go_back: str = ""  #: why a kill would take the job back to a snapshot

@@ -24,23 +24,21 @@ class RecoveryMode(enum.Enum):
     """How a job goes on after the death of a rank. `gridagent.train.step.mode` chooses it."""
 
     RESTART = "restart"  #: the ranks cannot wait for a replacement
-    SNAPSHOT = "snapshot"  #: they wait, but keep nothing to undo a step with
-    REPLICA = "replica"  #: they vote, and each buddy has its peer's state by then
+    SNAPSHOT = "snapshot"  #: they wait, and all go back to a slot or a snapshot
     QUORUM = "quorum"  #: the other replicas do not wait
 
 
 _MODE_NAMES = frozenset(mode.value for mode in RecoveryMode)
 _MODE_PHRASES = {
     RecoveryMode.RESTART: "all ranks must restart",
-    RecoveryMode.SNAPSHOT: "all ranks go back to a snapshot",
-    RecoveryMode.REPLICA: "the step is repeated",
+    RecoveryMode.SNAPSHOT: "all ranks go back to a slot or a snapshot",
     RecoveryMode.QUORUM: "the other replicas train on",
 }
 
 
-def mode_phrase(mode: RecoveryMode) -> str:
+def mode_phrase(mode: RecoveryMode, reason: str) -> str:
     """Return the words that complete "If a rank dies, ..."."""
-    return _MODE_PHRASES[mode]
+    return f"{_MODE_PHRASES[mode]} ({reason})" if reason else _MODE_PHRASES[mode]
 
 
 class Cadence(Message):
@@ -52,19 +50,18 @@ class Cadence(Message):
     keep: Annotated[int, msgspec.Meta(ge=2)] = 4  #: snapshots kept per rank on disk and in the remote store
     #: A snapshot may be copied until the next is due. Otherwise the next step's update waits for the copy.
     overlaps: bool = False
-    #: Once they have a snapshot, the ranks stop voting and keeping their steps repeatable.
-    goes_back: bool = False
     #: The share of the training time for slots and the work in each step. Slots get at least half of it.
+    #: 0: the job has no budget.
     slot_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
     @property
     def is_budgeted(self) -> bool:
         """Whether the ranks agree on each snapshot, and store what they have in common only once."""
-        return self.overlaps or self.goes_back
+        return bool(self.memory_steps and (self.overlaps or self.slot_share))
 
 
 class Replication(Message):
-    """How one rank's snapshots are kept."""
+    """How one rank's slots and snapshots are kept."""
 
     series: Series
     cadence: Cadence
@@ -159,21 +156,11 @@ class BadLoss(Message):
 class Costs(Message):
     """What protection takes from a rank's training, as measured in its process. 0: not measured yet."""
 
-    step_s: float = 0.0  #: of a step, in the present mode
+    step_s: float = 0.0  #: of a step
     snapshot_s: float = 0.0  #: of a snapshot
     copy_s: float = 0.0  #: from a snapshot's boundary until the buddy has it
-    obstacle: str = ""  #: why it cannot follow `Cadence.goes_back`
-    guards_s: float = 0.0  #: of a step in any mode, besides `step_s`
+    guards_s: float = 0.0  #: of a step, besides `step_s`
     slot_s: float = 0.0  #: of a slot
-
-
-class AbortedStep(Message):
-    """The size of the first gradient of each batch: in a step's aborted try, and in its repeat."""
-
-    epoch: int  #: of the repeat
-    step: int
-    first: list[float]
-    again: list[float]
 
 
 #: Marks each of a restore's notes that names a known difference.
@@ -186,8 +173,8 @@ class Protection(Message):
     """What can be done for a job when this rank, or another one, dies."""
 
     attempts: bool = False  #: the rank blocks when a peer dies, and keeps its process
-    buddy: int = -1  #: the rank that stores its buddy state, and supplies its state if it dies
-    sharded: bool = False  #: its parameters and optimizer state differ from its peer's
+    buddy: int = -1  #: the rank that keeps its start-up recording, and acts for it if it dies
+    sharded: bool = False  #: its parameters and optimizer state are no other rank's
     shrinks: bool = False  #: its script can adopt a dead rank's batches
     absent: list[int] = []  #: ranks without which the job continues
     replication: Replication | None = None
@@ -220,9 +207,8 @@ class Protection(Message):
     waits_until_unix_s: float = 0.0  #: while it is blocked in an aborted step: when it gives up and exits
     bad_loss: BadLoss | None = None
     skips: list[int] | None = None  #: steps whose update it drops; None: it cannot drop any
-    must_go_back: str = ""  #: while it is blocked in an aborted step: why only a snapshot can recover the job
-    goes_back: bool = False  #: for older readers: `mode` is snapshot
-    aborted_step: AbortedStep | None = None  #: the last that it could compare
+    #: It is blocked in the script's own code between two steps. So the job can go back only to its `step`.
+    is_held: bool = False
     costs: Costs | None = None  #: None: it follows no budget
     level: str = ""  #: one of `levels.LEVELS`; "": it has no session
     level_why: str = ""  #: set by its agent: why that is not "live", if its runner knows
@@ -248,15 +234,11 @@ def mode_of(protection: Protection) -> RecoveryMode:
         return RecoveryMode(protection.mode)
     if protection.quorum:
         return RecoveryMode.QUORUM
-    if not protection.attempts:
-        return RecoveryMode.RESTART
-    if protection.goes_back:
-        return RecoveryMode.SNAPSHOT
-    return RecoveryMode.REPLICA
+    return RecoveryMode.SNAPSHOT if protection.attempts else RecoveryMode.RESTART
 
 
 class Following(Message):
-    """How a spare follows a rank, as of its last change of state."""
+    """How a spare follows a rank. Only a standby that stays reports each step."""
 
     handover: str  #: the handover that it was specialised for
     job: str
@@ -265,5 +247,5 @@ class Following(Message):
     standby: bool  #: it stays to take over if the leader dies; otherwise it serves one planned swap
     state: str = "copying"  #: hot: equal at every boundary; orphaned: it receives nothing any more
     step: int = -1  #: the last boundary at which its state was complete; -1: none yet
-    tail: bool = False  #: orphaned: it has that step's gradients too, and gradients have always sufficed
+    slots: list[tuple[int, int]] = []  #: generation and step of the rank's slots of which it has a copy
     why: str = ""  #: why it is orphaned

@@ -9,7 +9,7 @@ from gridagent.wire.checkpoint import Hash
 from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.owner import Owner
-from gridagent.wire.protection import Following, Protection, Snapshot
+from gridagent.wire.protection import Following, Protection, Replication, Snapshot
 from gridagent.wire.runner import RunnerStatus, Split
 
 # ---- Unix socket: training process (or parked spare) -> agent
@@ -106,6 +106,7 @@ class Ask(Message, tag="ask"):
     damage    {}                           {} if a drill may corrupt the transfer, else a refusal
     saved     a checkpoint just written    {}
     shelf     {series}                     the in-memory folder of the series' snapshots
+    slot_order {token}                     the `Replication` for its slots, until a controller gives one
     draft     `Snapshot`                   a descriptor of its new file there, if it cannot see the folder
     wanted    `Snapshot`                   likewise, of the file that was fetched for it, once
     snapshot  `Snapshot`, written there    {}
@@ -193,10 +194,6 @@ ToSession = Command | Answer
 
 
 # ---- What the commands carry
-
-
-#: Code of a `Blocker`: no other rank has a dead one's variables whole. A snapshot does.
-VARIABLES_LOST = "variables-lost"
 
 
 #: Free device memory that the transport "backend" needs at each end: a communicator, and messages in flight.
@@ -310,8 +307,8 @@ class Specialise(Message):
 class Member(Message):
     """One process of a handover.
 
-    A source with a survivor's session represents a dead rank. That survivor, the donor replica, rebuilds the
-    rank's state from its own replica and the rank's buddy state.
+    A source with a survivor's session represents a dead or absent rank. That survivor is the rank's *donor*:
+    it gives the new process its start-up recording, and for an absent rank its state too.
     """
 
     role: str  #: "survivor", "source" or "target"
@@ -319,11 +316,9 @@ class Member(Message):
     node: str
     url: str  #: https URL of the node's agent
     session: str  #: session id of the process
-    mark: str = ""  #: of a dead rank that a donor replica represents: see `RankStatus.mark`
     state_from: str = ""  #: of a source whose target has the state already: "shadow" or "snapshot"
-    adopts: int = -1  #: of a survivor: its dead peer, which gets no process
-    #: Of a survivor or a target: the absent ranks whose batches it computes in the next generation. If no
-    #: member has any, each computes those of the rank that it `adopts`, as older versions do.
+    adopts: int = -1  #: of a survivor: a dead rank that gets no process, and whose stored state it reads
+    #: Of a survivor or a target: the absent ranks whose batches it computes in the next generation.
     shares: list[int] = []
 
 
@@ -393,8 +388,10 @@ class HandoverJoin(Message):
     cut_deadline_s: float = 10.0
     resume_deadline_s: float = 10.0
     frozen_s: float = 1800.0  #: a source that is not released exits this long after giving up its rank
-    standing: bool = False  #: all ranks are blocked in an aborted step; it or the next is the boundary
+    standing: bool = False  #: all ranks are blocked in an aborted step
     back_to: Snapshot | None = None  #: this member's snapshot, if all ranks roll back to one
+    adopts_from: Snapshot | None = None  #: likewise, that of the rank that this member `adopts`
+    slots: Replication | None = None  #: for a target: the order for its slots, until it gets the job's own
     damage: str = ""  #: corrupts the transfer on purpose; agents refuse it unless started to allow it
     transport: str = "tcp"  #: see `Transferred`
     join_deadline_s: float = 60.0  #: of this command; building groups and connecting NCCL get shares of it

@@ -22,7 +22,7 @@ from gridctl.cli.runner import Change, changes
 from gridctl.client.queries import stalls_of
 from gridctl.model.display.plan_text import Fact
 from gridctl.model.fleet import Job
-from gridctl.model.plans import NOT_PROVEN, Plan
+from gridctl.model.plans import Plan
 from gridctl.model.recovery.fixes import FOLLOW, NOTHING, PARK, PERSON, WAIT, Fix
 from gridctl.model.runbooks import FENCE, RECOVER_RANK
 
@@ -98,7 +98,7 @@ def fix(
 
 def _known_difference(found: Fix, plan: Plan) -> str:
     # A quorum job is not bit-identical whether or not its replica comes back.
-    harmless = (NOT_PROVEN, QUORUM_STEPS) if found.action == RECOVER_RANK else (NOT_PROVEN,)
+    harmless = (QUORUM_STEPS,) if found.action == RECOVER_RANK else ()
     return next((blocker.text for blocker in plan.blockers if blocker.code not in harmless), "")
 
 

@@ -23,11 +23,9 @@ from gridctl.model.runs import Run
 
 _SOURCES = {
     "standby": "a standby if you add one",
-    "replica": "another rank",
-    "snapshot": "a snapshot if they are on",
+    "snapshot": "a slot or a snapshot",
 }
 _RESULTS = (*attribute_columns("node", "verdict"), Column("why", lambda result: result.why, wraps=True))
-_WINDOW = "A kill between the optimizer's step and end_step needs a snapshot to be bit-identical."
 
 
 @changes("prove a job", dry_run=PlanOnly)
@@ -108,6 +106,4 @@ def _answer(run: Run, *, tests_node: bool) -> tuple[str, bool]:
     lines = [f"{run.job} survives a swap, as far as shadow steps show: {proof.line}."]
     if sources:
         lines.append(f"After a kill, its state can come from {', or '.join(sources)}.")
-    if "replica" in proof.rungs:
-        lines.append(_WINDOW)
     return " ".join(lines + ([f"Not proved: {proof.obstacle}"] if proof.obstacle else [])), bool(sources)

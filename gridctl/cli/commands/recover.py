@@ -23,7 +23,7 @@ class Source(StrEnum):
     """Sources of a rank's state."""
 
     standby = "standby"
-    replica = "replica"
+    slot = "slot"
     memory = "memory"
     disk = "disk"
     remote = "remote"

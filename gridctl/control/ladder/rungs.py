@@ -8,7 +8,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from gridagent.job.ports import Clock
-from gridagent.wire import VARIABLES_LOST
 from gridctl.common.skipping import skip_if_refused
 from gridctl.control.fleet.operations import Operations
 from gridctl.control.fleet.polling.poller import Poll
@@ -21,7 +20,7 @@ from gridctl.journal.rollout import by_standbys
 from gridctl.journal.state import POLICY
 from gridctl.model.display.live import Saved
 from gridctl.model.fleet import Rank, spares, state_of
-from gridctl.model.plans import NOT_PROVEN, PROPOSER, Plan, Request
+from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.recovery.ladder import Fault, RecoveryMethod
 from gridctl.model.recovery.launches import Runner
 from gridctl.model.recovery.proofs import STEPS_DIFFER
@@ -104,23 +103,15 @@ class Rungs:
         return await self._plan(runbook=FENCE, node=fault.node, rank=fault.rank)
 
     async def live(self, fault: Fault) -> Plan:
-        """Replace the dead ranks, from a standby, a replica or a snapshot, if nothing is known to differ."""
+        """Replace the dead ranks, from a standby, a slot or a snapshot, if nothing is known to differ."""
         plan = await self.live_with_differences(fault)
         observed = self._observer.of(self._job)
-        steps_lost = plan.cost.steps_lost if plan.uses_snapshot else 0
+        steps_lost = 0 if plan.uses_slots else plan.cost.steps_lost
         if why := why_restart_is_quicker(observed, steps_lost, self._saved):
             raise Refused("snapshot-too-old", why)
-        # Whatever makes a new process differ would do so after a restart too. With a snapshot, the repeated
-        # steps show whether it does.
-        harmless = (NOT_PROVEN, STEPS_DIFFER) if plan.uses_snapshot else (NOT_PROVEN,)
-        differences = [blocker.text for blocker in plan.blockers if blocker.code not in harmless]
-        job = observed.job
-        codes = {blocker.code for blocker in plan.blockers}
-        helps = codes and codes <= {NOT_PROVEN, VARIABLES_LOST, STEPS_DIFFER}
-        if helps and job and job.replication and plan.request and not by_standbys(plan):
-            # Repeating a few steps from a snapshot is cheaper than going on with doubtful state.
-            with skip_if_refused(f"recovering {self._job} from memory"):
-                return await self._plan_request(replace(plan.request, source="memory"))
+        # Whatever makes a new process differ would do so after a restart too. The repeated steps show
+        # whether it does.
+        differences = [blocker.text for blocker in plan.blockers if blocker.code != STEPS_DIFFER]
         if differences and not by_standbys(plan):
             raise Refused("not-identical", "; ".join(differences))
         return plan
@@ -138,7 +129,9 @@ class Rungs:
         await self._park_in_place()
         plan = await self._plan(runbook=RECOVER_RANK)
         moved = [
-            move for move in plan.moves if move.target.node != move.origin and not move.source.state_from
+            move
+            for move in plan.moves
+            if move.target.node != move.origin and move.source.state_from != "shadow"
         ]
         if moved and (fault.is_of_script or fault.is_outage):
             raise Refused("no-spare", "an error of the script, or an outage, gets no spare on another node")
@@ -313,6 +306,4 @@ def rung_of(plan: Plan) -> str:
         return plan.runbook
     if plan.request and plan.request.shrink:
         return "shrink"
-    if any(source.chosen and source.name not in ("standby", "replica") for source in plan.sources):
-        return "snapshot"
-    return "standby" if by_standbys(plan) else "replica"
+    return "standby" if by_standbys(plan) else "snapshot"

@@ -102,31 +102,30 @@ def _candidates(inputs: Inputs, left: str) -> Mapping[str, Candidate]:
 
 
 async def plan_handover(inputs: Inputs, request: Request) -> Plan:
-    """Plan from live state, and list snapshots only if no live process has the state."""
+    """Plan from live state, and list slots and snapshots only if the job must go back."""
     fleet, nodes = inputs.fleet, inputs.nodes
     try:
         return await _plan_handover(inputs, request, None)
     except Refused as error:
-        if error.code not in ("state-lost", "called-before") or request.shrink:
+        if error.code != "state-lost":
             raise
-        because = error.text
     job = resolve_request(request, nodes)[1]
     if why := tenant_domain.why_no_rollback(fleet.tenancy.tenants, job):
         raise Refused("other-tenant", why)
     copies = []
-    if job.replication:
+    if order := job.slot_order:
         slots = job.state == "standing" and not have_slots_failed(fleet.state, job)
-        copies = await snapshot_copies(fleet.ops, job, job.replication.series, nodes, slots=slots)
+        copies = await snapshot_copies(fleet.ops, job, order.series, nodes, slots=slots)
     last = fleet.steps.before(job.name, (rank.rank for rank in job.ranks), job.epoch + 1, 1)
     streamed_steps = {rank: entries[-1].step for rank, entries in last.items() if entries}
-    return await _plan_handover(inputs, request, StoredSnapshots(copies, because, streamed_steps))
+    return await _plan_handover(inputs, request, StoredSnapshots(copies, streamed_steps))
 
 
 def have_slots_failed(state: JournalState, job: Job) -> bool:
     """Return whether a run has tried the slots of this stall. Only loading them shows some of their flaws."""
     stall = (run for run in state.runs_of(job.name) if run.plan.epoch_from == job.epoch and run.ended)
     snapshots = (state.plan(run.plan.id).back_to for run in stall if run.state != "done")
-    series = job.replication.series if job.replication else ""
+    series = job.slot_order.series if job.slot_order else ""
     return any(one and (one.tier, one.series) == (SLOT, series) for one in snapshots)
 
 
@@ -179,7 +178,7 @@ async def _plan_handover(inputs: Inputs, request: Request, snapshots: StoredSnap
 
 
 async def _launch(agents: Agents, selection: Selection, move: Move) -> LaunchSpec:
-    """Return a rank's launch spec; for a dead rank whose node no longer has it, the donor replica's.
+    """Return a rank's launch spec; for a dead rank whose node no longer has it, its donor's.
 
     Raises `AgentRefused` or `AgentUnreachable`.
     """

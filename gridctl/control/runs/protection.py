@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from gridagent.common.backoff import backoff_s
 from gridagent.wire import LaunchSpec, SessionReport
 from gridagent.wire.rehearsal import is_rehearsal
+from gridctl.common.skipping import skip_if_refused
 from gridctl.common.tasks import cancel_all
 from gridctl.control.fleet.freezes import frozen_scopes
 from gridctl.control.fleet.state import FleetState
@@ -27,7 +28,7 @@ from gridctl.control.runs.planner import Planner
 from gridctl.control.runs.unasked import apply_by_policy
 from gridctl.control.runs.wanted import budget_for, tenant_of, wanted_for
 from gridctl.errors import GridctlError, Refused
-from gridctl.journal.state import close_incident
+from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import ACTIVE_STATES, Job, JobIndex, Node, Spare, jobs
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Request
@@ -47,7 +48,7 @@ from gridctl.model.recovery.protection import (
 )
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError
-from gridctl.runbook import budget, protection
+from gridctl.runbook import attestation, budget, protection, replication
 from gridctl.runbook.checkpointing import all_share
 from gridctl.runbook.lifetimes import allocation_of, grace_warning, hold_warning
 from gridctl.runbook.retuning import Retuning
@@ -102,6 +103,7 @@ class _Watch:
     described: tuple[SessionReport, LaunchSpec] | None = None
     sessions: frozenset[str] = frozenset()  #: the job's, when it was last asked to describe itself
     describe_s: float = 0.0  #: when it may be asked again
+    buddies_s: float = 0.0  #: when its slots may be given buddies again
 
 
 class Protector:
@@ -172,7 +174,7 @@ class Protector:
         return JobProtection(
             job=job.name,
             wanted={what: protection.describe(one) for what, one in wanted.items()},
-            overhead=budget.overhead(job, budget_for(self._fleet, job), wanted.get(SNAPSHOTS)),
+            overhead=budget.overhead(job, budget_for(self._fleet, job)),
             kill_loss=budget.kill_loss(job),
             smaller=self._fleet.state.sizes.spans(
                 job.name, self._fleet.clock.unix_s() - _SIZES_SHOWN_S, self._fleet.clock.unix_s()
@@ -229,6 +231,28 @@ class Protector:
         compare = compare and not watch.described and now_s >= watch.describe_s
         if due or compare:
             self._tasks[job.name] = asyncio.create_task(self._protect(job, due, compare=compare)), nodes
+        elif replication.lacks_buddies(job) and now_s >= watch.buddies_s:
+            watch.buddies_s = now_s + RETRY_S
+            self._tasks[job.name] = asyncio.create_task(self._name_buddies(job)), nodes
+
+    async def _name_buddies(self, job: Job) -> None:
+        """Let the slots of a job without snapshots outlive a node. They stay among the job's own nodes."""
+        fleet = self._fleet
+        with skip_if_refused(f"naming buddies for the slots of {job.name}", repeats=True):
+            fleet.checks.may_start(job.name)
+            job = await self._polled(job)
+            names = {rank.node for rank in job.ranks}
+            if not (
+                job.slot_order and replication.lacks_buddies(job) and self._busy_nodes().isdisjoint(names)
+            ):
+                return
+            unattested = {name for name in names if attestation.is_barred(fleet.nodes[name], fleet.policy)}
+            members = members_of(job, fleet.nodes)
+            user = fleet.state.new_id("o", 8)
+            async with fleet.ops.leased(user, names):
+                for step in replication.steps(job, members, fleet.nodes, job.slot_order, unattested):
+                    await fleet.ops.run_all(step.calls, POLICY, user)
+            self._watch(job).buddies_s = fleet.clock.monotonic_s() + REVIEW_S  # no node may be allowed to
 
     async def _protect(self, job: Job, due: dict[str, _Effort], *, compare: bool) -> None:
         for what, effort in due.items():

@@ -25,9 +25,8 @@ from gridctl.model.plans import PROPOSER, Plan, Request
 from gridctl.model.records import Note
 from gridctl.model.recovery.launches import launches
 from gridctl.model.refusals import PASSING
-from gridctl.model.runbooks import RESTART, ROLLBACK
+from gridctl.model.runbooks import RESTART
 from gridctl.model.runs import PARTLY, Incident, Run
-from gridctl.runbook.engine import repeats
 from gridctl.runbook.engine.repeats import Comparison, Repeats
 
 #: A run's first repeated step is awaited for this long: a large job needs minutes to load a checkpoint.
@@ -136,11 +135,6 @@ class RepeatedSteps:
             if opened := self._opened(run, plan, job, may_vary=may_vary):
                 self._open[job.name] = opened
                 self._advance(job.name, job, is_last=is_last)
-        elif not plan.may_differ and job.state in ("training", "finished"):
-            compared = {rank.rank: rank.protection.aborted_step for rank in job.ranks}
-            aborted = {rank: one for rank, one in compared.items() if one and one.epoch == plan.epoch_to}
-            if found := repeats.compare_aborted(aborted, may_vary=may_vary):
-                self._conclude(run, job, found)
 
     def _opened(self, run: Run, plan: Plan, job: Job, *, may_vary: bool) -> _Open | None:
         """Return None until the job has gone back, and each rank has reported a step since."""
@@ -240,19 +234,18 @@ class RepeatedSteps:
         return next((one for one in incidents if one.job == job.name and one.kind == STEPS_DIFFER), None)
 
     async def _answer(self, run: Run, plan: Plan, job: Job, incident: Incident) -> None:
-        """Take the job back to before the steps that differ, by the next rung that there is."""
+        """Restart the job from before the steps that differ, if that is allowed."""
         with skip_if_refused(f"taking {job.name} back after run {run.id}", repeats=True):
-            refusals = [why] if (why := self._why_not_further(plan, job)) else []
-            for runbook in [] if refusals else _next_rungs(plan, job):
+            if not (why := self._why_not_further(plan, job)):
                 try:
-                    await self._apply(runbook, run, job, incident)
+                    await self._restart(run, job, incident)
                 except Refused as error:
                     if error.code in PASSING and self._fleet.clock.unix_s() - run.ended_unix_s < _PASSING_S:
                         raise
-                    refusals.append(error.text)
+                    why = error.text
                 else:
                     return
-            text = f"{job.name} trains on as it is: {'; '.join(refusals)}"
+            text = f"{job.name} trains on as it is: {why}"
             self._state.write_once(_note(run, "answered", text, incident.id))
 
     def _why_not_further(self, plan: Plan, job: Job) -> str:
@@ -270,10 +263,10 @@ class RepeatedSteps:
                 return f"its restart in run {name} was not exact either"
         return self._state.rollout.why_not_armed(policy, job.name, nodes)
 
-    async def _apply(self, runbook: str, run: Run, job: Job, incident: Incident) -> None:
+    async def _restart(self, run: Run, job: Job, incident: Incident) -> None:
         self._fleet.checks.may_start(job.name)
         request = Request(
-            runbook=runbook, job=job.name, incident=incident.id, who=PROPOSER, before_step=run.repeats_step
+            runbook=RESTART, job=job.name, incident=incident.id, who=PROPOSER, before_step=run.repeats_step
         )
         plan = await self._runs.plan(request)
         if plan.blockers:
@@ -290,10 +283,6 @@ def _note(run: Run, event: str, text: str, incident: str = "") -> Note:
 
 def _key(event: str, run: Run) -> tuple[str, ...]:
     return STEPS_DIFFER, event, run.id
-
-
-def _next_rungs(plan: Plan, job: Job) -> list[str]:
-    return [ROLLBACK, RESTART] if job.replication and not plan.uses_snapshot else [RESTART]
 
 
 def _resumes_from_ours(plan: Plan) -> bool:

@@ -3,7 +3,9 @@
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.tenants.tenancy import Tenancy
 from gridctl.model.fleet import Job
+from gridctl.model.recovery.budget import DEFAULT_BUDGET
 from gridctl.model.recovery.protection import ADVISED, CHECKPOINTS, RUNBOOK_OF, SNAPSHOTS, Wanted, table_for
+from gridctl.runbook.budget import can_take_slots
 from gridctl.runbook.lifetimes import resumes_by_itself
 from gridctl.runbook.protection import by_policy
 
@@ -25,6 +27,9 @@ def wanted_for(fleet: FleetState, job: Job) -> dict[str, Wanted]:
     }
     if job.why_not_live:
         del found[SNAPSHOTS]
+    elif job.attempts and not can_take_slots(job):
+        budget = budget_for(fleet, job) or DEFAULT_BUDGET
+        found[SNAPSHOTS] = found[SNAPSHOTS] or Wanted(ADVISED, "gridctl, since it has no slots", budget)
     if resumes_by_itself(job):
         found[CHECKPOINTS] = found[CHECKPOINTS] or Wanted(ADVISED, "--auto-resume", budget_for(fleet, job))
     return {what: wanted for what, wanted in found.items() if wanted}

@@ -88,7 +88,7 @@ class Safeguards(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a job's active ranks report about surviving a death. Its standbys are among the spares."""
 
     waits: bool = False  #: when a rank dies, the others keep their processes and wait for a replacement
-    replicas: bool = False  #: every rank has a buddy with the same parameters and optimizer state
+    slots: bool = False  #: every rank keeps its recent state in slots
     snapshot_steps: int = 0  #: steps between the snapshots that all ranks are set to take; 0: none
     took_snapshot: bool = False  #: all ranks have reported one, which may be before that many steps
     restarts_left: int = 0  #: of `--max-restarts`

@@ -201,10 +201,9 @@ def _safeguards(ranks: Sequence[Rank]) -> Safeguards:
     troubles = (report.trouble or (report.saving.trouble if report.saving else "") for report in reports)
     return Safeguards(
         waits=any(report.attempts for report in reports),
-        replicas=all(r.protection.buddy not in (-1, r.rank) for r in ranks)
-        and not any(report.sharded or report.goes_back for report in reports),
+        slots=all(report.slot_steps for report in reports),
         snapshot_steps=max(cadences) if all(cadences) else 0,
-        took_snapshot=all(r.goes_back or bool(r.costs and r.costs.snapshot_s) for r in reports),
+        took_snapshot=all(report.costs and report.costs.snapshot_s for report in reports),
         restarts_left=min(r.restarts.most - r.restarts.used if r.restarts else 0 for r in reports),
         restarted=any(r.restarts and r.restarts.used for r in reports),
         node_ranks=max(Counter(rank.node for rank in ranks).values()),

@@ -33,8 +33,7 @@ class Overhead(msgspec.Struct, frozen=True, kw_only=True):
     checkpoints: float
     slots: float = 0.0
     budget: float = 0.0  #: 0: it has none
-    obstacle: str = ""  #: what keeps the job from doing without the work in each step
-    is_settling: bool = False  #: it is about to do without that, once it has a snapshot
+    obstacle: str = ""  #: why it may exceed its budget
 
     @property
     def total(self) -> float:
@@ -57,8 +56,6 @@ class Overhead(msgspec.Struct, frozen=True, kw_only=True):
             return text
         if self.total <= self.budget:
             return f"{text}; the budget is {_percent(self.budget)}"
-        if self.is_settling:
-            return f"{text} for now; its next snapshot brings it within the budget of {_percent(self.budget)}"
         text += f"; OVER the budget of {_percent(self.budget)}"
         return f"{text}, since {self.obstacle}" if self.obstacle else text
 
@@ -69,7 +66,7 @@ RESTART_FROM_SLOTS = "restart"
 class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
     """The most that a rank's death makes the job compute again."""
 
-    source: str  #: replica, snapshot, or `RESTART_FROM_SLOTS`
+    source: str  #: "snapshot", or `RESTART_FROM_SLOTS`
     steps: int = 0
     time_s: float = 0.0
     has_slots: bool = False
@@ -78,8 +75,6 @@ class KillLoss(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def text(self) -> str:
-        if not self.steps:
-            return "no step: the aborted one is repeated"
         most = f"up to {plural(self.steps, 'step')} ({units.duration(self.time_s)})"
         if self.source == RESTART_FROM_SLOTS:
             return f"a start-up and {most}, back to a slot; with its node, the steps since a checkpoint"

@@ -64,7 +64,7 @@ def _reports_unchanged(context: Context) -> Problem | None:
             return Problem("version-skew", f"cannot parse a session's report: {error}")
         if report.role != "rank":
             continue
-        report = msgspec.structs.replace(report, rank=move.rank)  # a donor replica reports for another rank
+        report = msgspec.structs.replace(report, rank=move.rank)  # a donor reports for another rank
         if fatal := [blocker for blocker in report.blockers if blocker.fatal]:
             return Problem("not-possible", f"rank {report.rank}: {fatal[0].text}")
         if new := _unconfirmed(context.plan, report):

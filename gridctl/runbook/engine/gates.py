@@ -74,7 +74,7 @@ def reasons_against_auto(plan: Plan, steps_lost_max: int = 0, *, may_restart: bo
         return why if may_restart else [*why, f"it restarts {plan.job}: {plan.cost.basis}"]
     if not plan.standing:
         why += [f"unverified: {text}" for text in plan.unverified]
-    if plan.cost.steps_lost > steps_lost_max:
+    if plan.cost.steps_lost > steps_lost_max and not plan.uses_slots:  # nothing loses fewer
         why.append(
             f"it loses {plural(plan.cost.steps_lost, 'step')}, auto_steps_lost_max allows {steps_lost_max}"
         )

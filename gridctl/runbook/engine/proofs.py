@@ -12,7 +12,6 @@ from gridctl.model.runs import StepRun
 from gridctl.runbook.engine.outcome import understood
 
 PROVE_STEP, REFEREE_STEP = "prove", "referee"
-_NO_DONOR = "no other rank has its parameters: turn on snapshots, or add a standby"
 
 
 def run_proofs(plan: Plan, steps: Mapping[str, StepRun]) -> list[RankProof]:
@@ -51,7 +50,7 @@ def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ())
             proof = replace(
                 proof, second_spare=plan.moves[-1].target.node, outvoted=_outvoted(plan, spare, second)
             )
-        found[move.rank] = _with_rungs(proof, own, plan) if plan.traits.borrows else proof
+        found[move.rank] = _with_rungs(proof, own) if plan.traits.borrows else proof
     return list(found.values())
 
 
@@ -70,17 +69,9 @@ def _outvoted(plan: Plan, first: Proof, second: Proof) -> str:
     return "rank" if agree and first.arithmetic and second.arithmetic else ""
 
 
-def _with_rungs(proof: RankProof, replies: Sequence[Proof], plan: Plan) -> RankProof:
+def _with_rungs(proof: RankProof, replies: Sequence[Proof]) -> RankProof:
     if not proof.holds:
         return proof
     if why := next((reply.no_recovery for reply in replies if reply.no_recovery), ""):
         return replace(proof, rungs=["swap"], obstacle=f"a kill needs a restart: {why}")
-    if why := next((reply.must_go_back for reply in replies if reply.must_go_back), ""):
-        return replace(proof, rungs=["swap", "snapshot"], obstacle=f"a kill goes back to a snapshot: {why}")
-    calls = next(step.calls for step in plan.steps if step.name == PROVE_STEP)
-    why = next(
-        (reply.no_replica for reply in replies if reply.no_replica),
-        "" if calls[0].args.get("donor") else _NO_DONOR,
-    )
-    rungs = ["swap", "standby", *(["replica"] if not why else []), "snapshot"]
-    return replace(proof, rungs=rungs, obstacle=why and f"recovery from a replica: {why}")
+    return replace(proof, rungs=["swap", "standby", "snapshot"])

@@ -10,7 +10,6 @@ import msgspec
 from gridagent.common.plural import plural
 from gridagent.wire import StepEntry
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOISE, NOT_CHECKED
-from gridagent.wire.protection import AbortedStep
 from gridctl.model.runs import PARTLY
 
 #: The relative difference that another order of summation explains: in a job that is not known to vary from
@@ -157,22 +156,6 @@ def compare(
     comparison = Comparison(histories, min(first_steps), may_vary=may_vary)
     comparison.take(after)
     return comparison.result() if comparison.steps else None
-
-
-def compare_aborted(steps: Mapping[int, AbortedStep], *, may_vary: bool) -> Repeats | None:
-    """Compare the aborted step with its repeat, on the ranks that had got as far as a gradient."""
-    limit = _NOISE_MAX if may_vary else _ROUNDING_MAX
-    for rank, step in sorted(steps.items()):
-        for old, new in zip(step.first, step.again, strict=False):
-            if not math.isclose(old, new, rel_tol=_GRADIENT_FACTOR * limit):
-                text = f"in the repeated step {step.step}, rank {rank}'s first gradient is {new:.6g}"
-                return Repeats(verdict=DIFFERS, text=f"{text}, and was {old:.6g}", first_step=step.step)
-    if not steps:
-        return None
-    how = "exactly" if all(step.first == step.again for step in steps.values()) else "within the job's noise"
-    others = plural(len(steps), "other rank")
-    text = f"not checked on the new rank; {others} repeated the aborted step {how}"
-    return Repeats(verdict=NOT_CHECKED, text=text)
 
 
 def _last_history(earlier: Sequence[StepEntry]) -> Sequence[StepEntry]:

@@ -1,7 +1,7 @@
 """The `grow` runbook: give the ranks that a shrunken job runs without to spares. Pure.
 
-It is a live swap in which the adopter, the rank that computes an absent rank's batches, is that rank's donor
-replica. So every failure before the new generation runs leaves the job as it was.
+It is a live swap in which the adopter, the rank that computes an absent rank's batches, is that rank's donor.
+So every failure before the new generation runs leaves the job as it was.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -14,7 +14,6 @@ import msgspec
 
 from gridagent.common.plural import plural
 from gridagent.wire import (
-    VARIABLES_LOST,
     Blocker,
     LaunchSpec,
     Member,
@@ -38,11 +37,12 @@ from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.cost import estimate_cost
 from gridctl.runbook.swap.method import choose_method, memory_notes
 from gridctl.runbook.swap.selection import Selection, refuse_if_fatal, status_of
-from gridctl.runbook.swap.sources import is_caught_up
 from gridctl.runbook.swap.steps import Steps
 
 #: What a request needs besides its list of members.
 _ORDER_BYTES = 16 << 10
+#: What a rank of 0.4.0 has against a recovery from a replica. No plan makes one.
+_OF_REPLICAS = ("state-lost", "called-before", "variables-lost")
 
 
 def build(
@@ -209,14 +209,10 @@ def _further_notes(
 
 
 def _adapt_report(reporter: Member, report: SessionReport, selection: Selection) -> SessionReport:
-    """Adapt a donor replica's report to the rank that it reports for, dropping what does not apply."""
+    """Adapt a donor's report to the rank that it reports for, dropping what does not apply."""
     pairs = zip(selection.moves, selection.spares, strict=True)
     spare = next((spare for move, spare in pairs if move.dead and move.rank == reporter.rank), None)
-    needless: tuple[str, ...] = ()
-    if selection.way.back or not (spare or reporter.adopts >= 0 or selection.moves):
-        needless = ("state-lost", "called-before", VARIABLES_LOST)
-    elif reporter.state_from and is_caught_up(spare, selection.job):
-        needless = ("state-lost", VARIABLES_LOST)
+    needless = _OF_REPLICAS if selection.way.back else ()
     return msgspec.structs.replace(
         report,
         rank=reporter.rank,
@@ -268,8 +264,8 @@ def _standby_notes(selection: Selection, cost: Cost) -> Iterator[str]:
     if selection.traits.adds_standby:
         yield (
             "this arms automatic takeover: if the job stalls waiting for that rank, a running controller acts"
-            " without confirmation, regardless of `auto`, even if the rank's node is unreachable or the rank"
-            " died before reporting the end of its step (not-proven). A freeze blocks the takeover"
+            " without confirmation, regardless of `auto`, even if the rank's node is unreachable. A freeze"
+            " blocks the takeover. Until then, all ranks take a slot after every step"
         )
 
 
@@ -344,11 +340,9 @@ def _target_notes(name: str, there: NodeStatus, here: NodeStatus) -> Iterator[st
 def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
     notes = [
         f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)},"
-        " and the other ranks are stalled in the aborted step; parameters and optimizer come from donor"
-        f" replica rank {selection.donor(move).rank}, and the loader position, random state and buffers"
-        " from the donor's memory"
+        " and the other ranks are stalled in the aborted step"
         for move in selection.moves
-        if move.dead and selection.standing and not move.source.state_from
+        if move.dead and selection.standing
     ]
     if selection.way.back:
         more = "" if selection.standing else ", plus all steps until the cutover"

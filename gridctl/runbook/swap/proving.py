@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from gridagent.wire import Blocker, LaunchSpec, Member, SessionReport, plain
+from gridagent.wire import Blocker, LaunchSpec, SessionReport, plain
 from gridagent.wire.proof import DIFFERS, Prove
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
 from gridctl.model.display import units
-from gridctl.model.fleet import Job, Node
+from gridctl.model.fleet import Node
 from gridctl.model.plans import Call, Cost, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.recovery.proofs import STEPS_DIFFER, RankProof
@@ -26,7 +26,6 @@ from gridctl.runbook.swap.plan import report_blockers, structure_facts
 from gridctl.runbook.swap.prediction import Predictor
 from gridctl.runbook.swap.selection import (
     Selection,
-    member_of,
     refuse_if_fatal,
     resolve_request,
     select,
@@ -178,7 +177,7 @@ def build(
             epoch_from=job.epoch,
             moves=[one.moves[0] for one in selections],
             members=members,
-            steps=with_fan_out(_steps(builders, _donor(job, request.rank, nodes)), len(members)),
+            steps=with_fan_out(_steps(builders), len(members)),
             relied_on=preconditions.member_facts(members, nodes)
             | preconditions.report_facts(report)
             | structure_facts(first),
@@ -199,23 +198,14 @@ def check_delay(plan: Plan, policy: Policy) -> None:
         raise Refused("not-now", f"{text}, and `delay_max_s` under [proofs] is {limit_s:g}; {remedy}")
 
 
-def _donor(job: Job, rank: int, nodes: Mapping[str, Node]) -> Member | None:
-    """Return the process that would rebuild the rank's state after a kill."""
-    own = next(r.protection for r in job.ranks if r.rank == rank)
-    found = (r for r in job.ranks if r.rank == own.buddy != rank and own.attempts and not own.sharded)
-    return next((member_of("survivor", donor.rank, donor, nodes) for donor in found), None)
-
-
-def _steps(builders: Sequence[Steps], donor: Member | None) -> list[Step]:
+def _steps(builders: Sequence[Steps]) -> list[Step]:
     first, move = builders[0], builders[0].selection.moves[0]
-    order = replace(
-        first.prove_order(move), recovery=True, donor=donor.session if donor else "", keeps=len(builders) > 1
-    )
-    warm_up, proofs = first.warm_up(), [prove_step(PROVE_STEP, _calls(order, *filter(None, [donor])))]
+    order = replace(first.prove_order(move), recovery=True, keeps=len(builders) > 1)
+    warm_up, proofs = first.warm_up(), [prove_step(PROVE_STEP, _calls(order))]
     for second in builders[1:]:
         members = replace(move.target, role="source"), second.selection.moves[0].target
         referee = replace(
-            order, handover=second.handover + "r", members=members, recovery=False, donor="", referee=True
+            order, handover=second.handover + "r", members=members, recovery=False, referee=True
         )
         text = "if those steps differ, the second spare computes them too"
         warm_up += map(_of_second_spare, second.warm_up())
@@ -236,11 +226,8 @@ def _steps(builders: Sequence[Steps], donor: Member | None) -> list[Step]:
     ]
 
 
-def _calls(order: Prove, *others: Member) -> list[Call]:
-    return [
-        to_session(to, "handover.prove", order.job, plain(order), order.ttl_s)
-        for to in (*order.members, *others)
-    ]
+def _calls(order: Prove) -> list[Call]:
+    return [to_session(to, "handover.prove", order.job, plain(order), order.ttl_s) for to in order.members]
 
 
 def _of_second_spare(step: Step) -> Step:

@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import Blocker, Member, NodeStatus
+from gridagent.wire.protection import SLOT
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
 from gridctl.model.cluster.topology import Ranked
@@ -21,10 +22,9 @@ from gridctl.runbook.swap.preflight import fatal
 from gridctl.runbook.swap.sources import (
     StateSources,
     StoredSnapshots,
-    choose_live_sources,
     choose_snapshot,
-    is_caught_up,
     live_buddy,
+    must_go_back,
 )
 from gridctl.runbook.swap.spares import NO_CLAIMS, Chosen, choose, standbys_of
 
@@ -87,7 +87,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def processes(self) -> list[Member]:
-        """One member per participating process: omits dead ranks, which a donor replica represents."""
+        """One member per participating process: omits dead ranks, which a donor represents."""
         dead = {move.rank for move in self.moves if move.dead}
         return [member for member in self.members if not (member.role == "source" and member.rank in dead)]
 
@@ -96,7 +96,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         return next(rank for rank in self.returning or self.job.ranks if rank.rank == move.rank)
 
     def donor(self, move: Move) -> Member:
-        """Return the donor replica of a dead rank, as a surviving member with its own rank."""
+        """Return the donor of a dead rank, as a surviving member with its own rank."""
         return next(m for m in self.members if (m.role, m.session) == ("survivor", move.source.session))
 
 
@@ -152,11 +152,11 @@ def select(
     refuse_if_fatal(blockers)
     spare_by_rank = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
     dead = [rank for rank in leaving if rank.state in GIVEN_UP]
-    way = (
-        choose_snapshot(request, job, dead, snapshots)
-        if snapshots
-        else choose_live_sources(request, job, dead, spare_by_rank)
-    )
+    way = StateSources()
+    if snapshots:
+        way = choose_snapshot(request, job, dead, snapshots, spare_by_rank)
+    elif must_go_back(request, job):
+        raise Refused("state-lost", f"{job.name} needs a slot or a snapshot of every rank")
     moves = [_move(rank, job, spare_by_rank[rank.rank], way, nodes) for rank in leaving if spare_by_rank]
     survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
     if way.back:
@@ -164,12 +164,6 @@ def select(
     if request.shrink:
         survivors = shrinking.with_shares(job, survivors, staying)
         blockers.append(shrinking.consequences(job, survivors, policy))
-    elif not way.back:
-        blockers += [
-            _unproven(rank, job)
-            for rank in dead
-            if not _is_verifiable(rank, job, spare_by_rank[rank.rank], way)
-        ]
     refuse_if_fatal(list(shrinking.lost_shares(job, [*survivors, *(move.target for move in moves)])))
     members = sorted(survivors + [move.source for move in moves], key=lambda member: member.rank)
     return Selection(
@@ -194,7 +188,7 @@ def select(
 
 def _coordinator(survivors: list[Member], moves: list[Move]) -> Member:
     involved = {member.node for move in moves for member in (move.source, move.target)}
-    # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
+    # If its target has the state, a donor sends nothing and, as coordinator, needs no channel to it.
     idle = {move.source.session for move in moves if move.source.state_from}
     return min(survivors, key=lambda m: (m.session not in idle, m.node in involved, m.rank))
 
@@ -372,36 +366,16 @@ def _ranks_to_replace(source: Node, job: Job) -> list[Rank]:
     return dead or [rank for rank in job.ranks if rank.node == source.name]
 
 
-def _is_verifiable(rank: Rank, job: Job, spare: Spare, way: StateSources) -> bool:
-    """Return whether the state that replaces a dead rank's can be verified against what that rank had."""
-    if way.live[rank.rank] == "standby" and is_caught_up(spare, job):
-        return True
-    return rank.mark.partition(" ")[0] == str(job.step) and not rank.protection.sharded
-
-
-def _unproven(rank: Rank, job: Job) -> Blocker:
-    known = rank.mark.partition(" ")[0]
-    why = f"its last record is from step {known}" if known else "no record from it is known"
-    why = "its shard has no replica to compare with" if known == str(job.step) else why
-    return Blocker(
-        code="not-proven",
-        text=f"rank {rank.rank} died before recording its state at the start of step {job.step}"
-        f" ({why}): the state is rebuilt from its last vote, and lacks what the script changed after that on"
-        " this rank only. Snapshots avoid this, and calling end_step right after the optimizer makes it rare",
-        fatal=False,
-    )
-
-
 def _move(rank: Rank, job: Job, spare: Spare, way: StateSources, nodes: Mapping[str, Node]) -> Move:
-    reporter, mark = rank, ""
-    if rank.state in GIVEN_UP:  # if the target has the state, any survivor can represent the rank
+    reporter = rank
+    if rank.state in GIVEN_UP:  # any survivor can represent the rank, but its buddy knows how it started
         reporter = live_buddy(rank, job) or next(r for r in job.ranks if r.state == "standing")
-        mark = rank.mark
-    follows = spare.following is not None and way.live.get(rank.rank) != "replica"
-    state_from = "snapshot" if way.back else "shadow" if follows else ""
+    state_from = "shadow" if spare.following else ""
+    if way.back and not (spare.following and way.snapshot.tier == SLOT):
+        state_from = "snapshot"
     return Move(
         rank=rank.rank,
-        source=replace(member_of("source", rank.rank, reporter, nodes), mark=mark, state_from=state_from),
+        source=replace(member_of("source", rank.rank, reporter, nodes), state_from=state_from),
         target=replace(member_of("target", rank.rank, spare, nodes), shares=rank.protection.adopted),
         origin=rank.node,
         origin_url=nodes[rank.node].url,

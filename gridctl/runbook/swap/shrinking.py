@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.wire import Blocker, Member
+from gridctl.errors import Refused
 from gridctl.model.fleet import GIVEN_UP, Job, Rank
 from gridctl.model.policy import Policy
 from gridctl.runbook.swap.preflight import fatal
@@ -46,14 +47,22 @@ def hint(job: Job, policy: Policy) -> Iterator[Blocker]:
 
 
 def with_shares(job: Job, survivors: Sequence[Member], staying: Sequence[Rank]) -> list[Member]:
-    """Give each share of the dead ranks to the survivor that has the fewest, preferably the buddy."""
+    """Give each share of the dead ranks to the survivor that has the fewest, preferably the buddy.
+
+    Each dead rank's stored state is read by another survivor. Raises `Refused` if there are too few.
+    """
     dead = {rank.rank for rank in job.ranks if rank.state in GIVEN_UP}
-    wards = {rank.rank: rank.ward if rank.ward in dead else -1 for rank in staying}
+    reads = {rank.rank: rank.ward for rank in staying if rank.ward in dead}
+    unread = sorted(dead.difference(reads.values()))
+    idle = [rank.rank for rank in staying if rank.rank not in reads]
+    if len(unread) > len(idle):
+        raise Refused("state-lost", f"more than half of the processes of {job.name} have died at once")
+    reads |= zip(idle, unread, strict=False)
     held = {rank.rank: list(rank.protection.adopted) for rank in staying}
     for orphan in sorted(dead.union(job.absent).difference(*held.values())):
-        *_, adopter = min((len(held[rank]), wards[rank] != orphan, rank) for rank in held)
+        *_, adopter = min((len(held[rank]), reads.get(rank) != orphan, rank) for rank in held)
         held[adopter].append(orphan)
-    return [replace(m, adopts=wards[m.rank], shares=sorted(held[m.rank])) for m in survivors]
+    return [replace(m, adopts=reads.get(m.rank, -1), shares=sorted(held[m.rank])) for m in survivors]
 
 
 def lost_shares(job: Job, members: Sequence[Member]) -> Iterator[Blocker]:

@@ -1,21 +1,20 @@
 """Choose where a dead rank's state comes from, and count the steps that this loses. Pure.
 
-In order of preference: a hot standby, a live replica (DDP, HSDP), a slot, a snapshot in a node's memory, on
-its disk, in the remote store. The first two lose no step; with the others all ranks roll back to their step.
+In order of preference: a slot that a hot standby holds, any other slot, a snapshot in a node's memory, on its
+disk, in the remote store. All ranks go back to the step of that copy.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from gridagent.common.plural import plural
 from gridagent.wire import TIERS, Snapshot
 from gridagent.wire.protection import SLOT
 from gridctl.errors import Refused
-from gridctl.model.fleet import ACTIVE_STATES, Job, Rank, Spare
+from gridctl.model.fleet import Job, Rank, Spare
 from gridctl.model.plans import Request, Source
 
-LIVE = ("standby", "replica")
+STANDBY = "standby"
 _STEPS_NAMED = 8
 
 
@@ -24,13 +23,13 @@ class Copy(msgspec.Struct, frozen=True):
 
     node: str
     snapshot: Snapshot
+    is_held: bool = False  #: by the process of a hot standby, so that nothing is fetched
 
 
 class StoredSnapshots(msgspec.Struct, frozen=True):
-    """A job's snapshots on the nodes, and why they are needed."""
+    """A job's snapshots on the nodes."""
 
     copies: Sequence[Copy]
-    because: str
     #: By rank, the last step in its node's stream. A lost node's last status is older.
     streamed_steps: Mapping[int, int] = {}
 
@@ -38,7 +37,6 @@ class StoredSnapshots(msgspec.Struct, frozen=True):
 class StateSources(msgspec.Struct, frozen=True, kw_only=True):
     """The chosen sources of state."""
 
-    live: dict[int, str] = {}  #: dead rank -> one of `LIVE`
     back: dict[int, Copy] = {}  #: rank -> its snapshot, for all ranks; empty without a rollback
     steps_lost: int = 0
     sources: list[Source] = []
@@ -50,46 +48,24 @@ class StateSources(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def live_buddy(rank: Rank, job: Job) -> Rank | None:
-    """Return the rank's live buddy, which holds its small state: random states, buffers, loader."""
+    """Return the rank's live buddy, which keeps its start-up recording."""
     return next((r for r in job.ranks if r.ward == rank.rank and r.state == "standing"), None)
 
 
-def is_caught_up(standby: Spare | None, job: Job) -> bool:
-    """Return whether the standby is known to have its rank's state at the step where the job stalled."""
-    return standby is not None and standby.following is not None and standby.following.step >= job.step
-
-
-def choose_live_sources(
-    request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]
-) -> StateSources:
-    """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
-    if request.traits.rolls_back or request.source in TIERS or request.step >= 0:
-        raise Refused("state-lost", "a snapshot was requested")
-    if stuck := next((r for r in job.ranks if r.state in ACTIVE_STATES and r.protection.must_go_back), None):
-        why = stuck.protection.must_go_back
-        raise Refused("state-lost", f"rank {stuck.rank} cannot repeat the aborted step: {why}")
-    live, sources = {}, []
-    for rank in dead:
-        obstacles = {
-            "standby": _no_standby(rank, job, standbys.get(rank.rank)),
-            "replica": _no_replica(rank, job),
-        }
-        usable = [name for name, why in obstacles.items() if not why and request.source in ("", name)]
-        if not usable:
-            why = "; ".join(filter(None, obstacles.values()))
-            raise Refused("state-lost", f"rank {rank.rank} of {job.name} died: {why}")
-        live[rank.rank] = usable[0]
-        sources += [
-            Source(name, name == usable[0], None if why else 0, f"rank {rank.rank}: {why or 'available'}")
-            for name, why in obstacles.items()
-        ]
-    return StateSources(live=live, sources=[*sources, *_not_needed(job)] if dead else [])
+def must_go_back(request: Request, job: Job) -> bool:
+    """Return whether the request needs a slot or a snapshot of every rank."""
+    return job.state == "standing" or request.traits.rolls_back or bool(request.source) or request.step >= 0
 
 
 def choose_snapshot(
-    request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots
+    request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots, spares: Mapping[int, Spare]
 ) -> StateSources:
-    """Choose the requested step, or the newest of which every rank has a snapshot. Raises `Refused`."""
+    """Choose the requested step, or the newest of which every rank has a copy. Raises `Refused`.
+
+    `spares` are those that will take the ranks that leave.
+    """
+    held = _held_by_standbys(job, dead, spares)
+    stored = msgspec.structs.replace(stored, copies=_reachable([*held, *stored.copies], job))
     copies = _best_first(stored.copies, job)
     ranks_to_restore = {rank.rank for rank in dead or job.ranks}
     by_tier = {
@@ -98,20 +74,22 @@ def choose_snapshot(
         )
         for tier in TIERS
     }
-    offered = [] if request.source in LIVE else by_tier.get(request.source, _complete_sets(copies, job))
+    offered = (
+        [] if request.source in (STANDBY, SLOT) else by_tier.get(request.source, _complete_sets(copies, job))
+    )
     if request.before_step >= 0:
         offered = _before(request.before_step, offered, job)
     elif job.state != "standing" and not request.source and request.step < 0:
         offered = by_tier["disk"] or by_tier["remote"] or offered
     back = next((copy_set for copy_set in offered if request.step in (-1, _step(copy_set))), None)
-    if slots := _newer_slots(request, job, stored, back):
-        live = Source(" or ".join(LIVE), False, None, stored.because)
-        slot = Source(SLOT, True, _lost(job, slots), f"has step {_step(slots)}")
-        return StateSources(back=slots, steps_lost=_lost(job, slots), sources=[live, slot])
+    if slots := _newer_slots(request, job, dead, stored, back):
+        name = STANDBY if _are_held(slots, dead) else SLOT
+        source = Source(name, True, _lost(job, slots), f"has step {_step(slots)}")
+        return StateSources(back=slots, steps_lost=_lost(job, slots), sources=[source])
     if back is None:
-        raise Refused("state-lost", f"{stored.because}; {_no_snapshot_text(request, job, offered)}")
+        raise Refused("state-lost", _no_snapshot_text(request, job, offered))
     used = {back[rank].snapshot.tier for rank in ranks_to_restore}
-    sources = [Source(" or ".join(LIVE), False, None, stored.because)]
+    sources = []
     for tier, sets in by_tier.items():
         best = back if tier in used else next(iter(sets), None)
         text = f"has steps {_steps(sets)}" if sets else "has no step that covers all ranks"
@@ -119,25 +97,52 @@ def choose_snapshot(
     return StateSources(back=back, steps_lost=_lost(job, back), sources=sources)
 
 
+def _held_by_standbys(job: Job, dead: Sequence[Rank], spares: Mapping[int, Spare]) -> Iterator[Copy]:
+    for rank in dead:
+        if (spare := spares.get(rank.rank)) and spare.following and job.slot_order:
+            for epoch, step in spare.following.slots:
+                yield Copy(spare.node, Snapshot(job.slot_order.series, rank.rank, epoch, step, SLOT), True)
+
+
+def _are_held(slots: Mapping[int, Copy], dead: Sequence[Rank]) -> bool:
+    return bool(dead) and all(slots[rank.rank].is_held for rank in dead)
+
+
+def _held_ranks(job: Job) -> list[Rank]:
+    """Return the ranks that are blocked between two steps, from where they cannot go back."""
+    return [rank for rank in job.ranks if rank.state == "standing" and rank.protection.is_held]
+
+
+def _reachable(copies: Sequence[Copy], job: Job) -> list[Copy]:
+    steps = {rank.step for rank in _held_ranks(job)}
+    return [copy for copy in copies if steps <= {copy.snapshot.step}]
+
+
 def _newer_slots(
-    request: Request, job: Job, stored: StoredSnapshots, back: Mapping[int, Copy] | None
+    request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots, back: Mapping[int, Copy] | None
 ) -> dict[int, Copy]:
     """Return, by rank, the best slots that cover all ranks, if they lose fewer steps than `back`.
 
-    They are for a stalled job whose request names no state.
+    They are for a stalled job whose request names no other state.
     """
-    names_state = request.source or request.step >= 0 or request.before_step >= 0 or request.traits.rolls_back
-    if names_state or job.state != "standing":
+    names_step = request.step >= 0 or request.before_step >= 0 or request.traits.rolls_back
+    if names_step or request.source in TIERS or job.state != "standing":
         return {}
     believed = _believed_holders(request, job)
     slots = [
         copy
         for copy in stored.copies
         if copy.snapshot.tier == SLOT
-        and (copy.node, copy.snapshot.sender) == believed.get(copy.snapshot.rank)
+        if copy.is_held or (copy.node, copy.snapshot.sender) == believed.get(copy.snapshot.rank)
         if _is_in_history(copy.snapshot, job)
     ]
     sets = _complete_sets(slots, job)
+    # A standby's state has been compared with its rank's in every step.
+    if of_standbys := next((one for one in sets if _are_held(one, dead)), None):
+        if request.source == STANDBY or of_standbys is sets[0]:
+            return of_standbys
+    elif request.source == STANDBY:
+        return {}
     # Only a repeated step whose losses are known can show state that no copy holds. That is worth one step.
     reported = min(
         rank.step - 1 if rank.state == "standing" else max(rank.step, stored.streamed_steps.get(rank.rank, 0))
@@ -194,45 +199,8 @@ def _before(step: int, offered: list[dict[int, Copy]], job: Job) -> list[dict[in
 
 def _is_in_history(snapshot: Snapshot, job: Job) -> bool:
     """Return whether the snapshot is not of a step that was rolled back, perhaps for having diverged."""
-    rewinds = [*(job.replication.rewinds if job.replication else []), [job.epoch - 1, job.step]]
+    rewinds = [*(job.slot_order.rewinds if job.slot_order else []), [job.epoch - 1, job.step]]
     return not any(snapshot.epoch <= epoch and snapshot.step > step for epoch, step in rewinds)
-
-
-def _no_standby(rank: Rank, job: Job, standby: Spare | None) -> str:
-    if standby is None or standby.following is None:
-        return "it has no standby"
-    following = standby.following
-    # A standby that is still hot has not noticed the death: it is at this step or within the previous one.
-    if is_caught_up(standby, job) or following.state == "hot":
-        return ""
-    if (
-        following.step == job.step - 1
-        and (buddy := live_buddy(rank, job))
-        and (following.tail or not buddy.protection.sharded)
-    ):
-        return ""
-    return f"its standby on {standby.node} is at step {following.step} and cannot reach step {job.step}"
-
-
-def _no_replica(rank: Rank, job: Job) -> str:
-    buddy = live_buddy(rank, job)
-    if buddy is None:
-        return (
-            "no live rank holds its loader position, random state and buffers (its buddy died too, or no"
-            " step has finished since one of the two joined)"
-        )
-    return "no other rank has its shard" if buddy.protection.sharded else ""
-
-
-def _not_needed(job: Job) -> Iterator[Source]:
-    for tier in TIERS:
-        steps = getattr(job.replication.cadence, f"{tier}_steps") if job.replication else 0
-        yield Source(
-            tier,
-            False,
-            None,
-            f"not checked: one every {plural(steps, 'step')}" if steps else "no snapshots",
-        )
 
 
 def _complete_sets(copies: Sequence[Copy], job: Job) -> list[dict[int, Copy]]:
@@ -261,10 +229,16 @@ def _steps(sets: Sequence[Mapping[int, Copy]]) -> str:
 
 
 def _no_snapshot_text(request: Request, job: Job, offered: Sequence[Mapping[int, Copy]]) -> str:
+    requeue = "requeue the job to restart it from its checkpoint"
     if offered:
         return f"no snapshot of step {request.step}; available steps: {_steps(offered)}"
     if request.source:
         return f"no state is available from {request.source}: omit --from"
+    if held := _held_ranks(job):
+        where = f"rank {held[0].rank} is blocked in a collective outside of session.attempt()"
+        return f"{where}, before step {held[0].step}, and some rank has no copy of that step: {requeue}"
     what = "no step has a snapshot of every rank" if job.replication else "`gridctl snapshot` was not set up"
     what += " since the job shrank" if job.absent and job.replication else ""
-    return f"{what}: requeue the job to restart it from its checkpoint"
+    if job.state == "standing" and not request.traits.rolls_back:
+        what = f"no step has a slot of every rank, and {what}"
+    return f"{what}: {requeue}"

@@ -8,11 +8,13 @@ from msgspec.structs import replace
 
 from gridagent.common.plural import plural
 from gridagent.wire import (
+    Cadence,
     ChairOffer,
     HandoverJoin,
     HandoverOpen,
     LaunchSpec,
     Member,
+    Replication,
     SessionReport,
     Shadow,
     Specialise,
@@ -253,12 +255,14 @@ class Steps:
             return []
         deadline_s = min(3000.0, 30.0 + 8 * self.deadlines.move_s)
         readers = [(member, back[member.rank]) for member in self._new_members()]
+        readers += [(member, back[member.adopts]) for member in self._new_members() if member.adopts >= 0]
+        readers = [(member, copy) for member, copy in readers if not copy.is_held]
         return fetch_steps(self.selection.job, readers, self.nodes, deadline_s)
 
     def _replicate(self) -> list[Step]:
         """Reconfigure replication: buddies change with the nodes, and a new process knows of none."""
         job, back = self.selection.job, self.selection.way.back
-        if not (settings := job.replication) or not (self._changes_nodes() or back):
+        if not (settings := job.slot_order) or not (self._changes_nodes() or back):
             return []
         if back:
             settings = replace(
@@ -324,6 +328,7 @@ class Steps:
         short -= key_sessions(selection.members, selection.chair)
         calls = []
         skips = self._skips()  # once, because it reads every rank
+        slots = Replication(job_order.series, Cadence()) if (job_order := selection.job.slot_order) else None
         for member in selection.processes:
             order = plain(
                 HandoverJoin(
@@ -338,6 +343,8 @@ class Steps:
                     transport=self.transport,
                     standing=selection.standing,
                     back_to=back.snapshot if (back := selection.way.back.get(member.rank)) else None,
+                    adopts_from=dead.snapshot if (dead := selection.way.back.get(member.adopts)) else None,
+                    slots=slots if member.role == "target" else None,
                     ttl_s=self._ttl_s(),
                     arm_deadline_s=self.cutover.arm_deadline_s,
                     cut_deadline_s=self.cutover.cut_deadline_s,
@@ -352,7 +359,7 @@ class Steps:
         return Step(
             name="join",
             text="all members connect to the coordinator and build the new generation's groups; "
-            + ("the other ranks align at the same step" if selection.standing else "training continues"),
+            + ("they load the stored state" if selection.standing else "training continues"),
             calls=calls,
             verify="joined",
             deadline_s=self.deadlines.join_s + 15.0,
@@ -437,7 +444,7 @@ def prove_step(name: str, calls: list[Call], verify: str = "") -> Step:
 
 
 def launch_of(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:
-    """Return a reference to the rank's launch spec: its own, or else its donor replica's, adapted."""
+    """Return a reference to the rank's launch spec: its own, or else its donor's, adapted."""
     if spec.rank == move.rank:
         return launch_reference(move.origin, spec)
     there = sorted(rank.rank for rank in selection.job.ranks if rank.node == move.origin)

@@ -96,7 +96,7 @@ def parallel(kind, world=3):
 )
 def test_a_job_without_votes_goes_back_to_its_snapshot(fleet, job, moment):
     with drill(fleet, job, f"{moment}:1") as it:
-        it.stop_voting(8)
+        it.give_budget(8)
         it.strike(1, more=9)
         it.wait_stalled()
         assert chosen(it.do(runbook="recover-rank")) == ["memory"]
@@ -106,7 +106,7 @@ def test_a_job_without_votes_goes_back_to_its_snapshot(fleet, job, moment):
 @pytest.mark.rotating
 def test_a_job_whose_kernels_are_not_deterministic_moves_within_its_noise(fleet):
     with drill(fleet, parallel("noisy"), "backward:1") as it:
-        it.stop_voting(1000)
+        it.give_budget(1000)
         it.strike(1, more=9)
         it.wait_stalled()
         plan = it.do(runbook="recover-rank")

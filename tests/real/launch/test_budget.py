@@ -19,9 +19,9 @@ from support.fleets.one_line import (
 )
 from support.fleets.snapshot_steps import (
     judged_recoveries,
+    wait_for_budget,
     wait_for_slots,
     wait_for_steps_after_a_snapshot,
-    wait_until_it_goes_back,
 )
 
 
@@ -59,12 +59,12 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
     machine.launch("--nproc-per-node=2", command=(*COMMAND, *arguments))
     training.advances()
     for count, victim in enumerate((1, 0), 1):
-        wait_until_it_goes_back(machine)
+        wait_for_budget(machine)
         wait_for_steps_after_a_snapshot(machine, training)
         os.kill(training.pid(victim), signal.SIGKILL)
         wait_for("the recovery", lambda count=count: len(judged_recoveries(machine)) == count)
     assert {(run["identity"], run["repeats"]) for run in judged_recoveries(machine)} == {("yes", "identical")}
-    wait_until_it_goes_back(machine)
+    wait_for_budget(machine)
     wait_for_slots(machine)
     page = " ".join(machine.do("jobs", "train").split())
     assert "of the training time (steps" in page
@@ -85,9 +85,9 @@ def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine
     training.advances()
     # Later, the job's routine proof could hold the only spare when the node is lost.
     wait_for("the job is proved", lambda: any(run["proof"] for run in machine.data("run", "list")))
-    wait_until_it_goes_back(machine)
+    wait_for_budget(machine)
     swap_live(machine, machine.data("jobs", "train")["ranks"][1]["node"])
-    wait_until_it_goes_back(machine)
+    wait_for_budget(machine)
     wait_for("a spare is parked", lambda: any(one["state"] == "parked" for one in machine.data("spares")))
     wait_for_steps_after_a_snapshot(machine, training)
     nodes[2].lose()

@@ -22,8 +22,8 @@ from support.fleets.one_line import (
 from support.fleets.planting import plant, status_after_restarts, without_adapters
 from support.fleets.snapshot_steps import (
     judged_recoveries,
+    wait_for_budget,
     wait_for_steps_after_a_snapshot,
-    wait_until_it_goes_back,
 )
 from support.manual import page_shows
 from support.marks import in_full, in_rotation
@@ -132,7 +132,7 @@ def test_by_default_a_trainer_goes_back_to_a_snapshot_and_has_one_rank_replaced(
     (machine.folder / "train.py").write_text("from transformers import Trainer\n" + TRAINER.read_text())
     launcher = machine.launch("--nproc-per-node=2")
     training.advances()
-    wait_until_it_goes_back(machine)
+    wait_for_budget(machine)
     assert [job["level"] for job in machine.data("jobs")] == ["live"]
     wait_for_steps_after_a_snapshot(machine, training)
     os.kill(training.pid(1), signal.SIGKILL)

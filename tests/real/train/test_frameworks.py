@@ -119,7 +119,7 @@ def test_a_rank_is_killed_while_the_job_logs_or_evaluates(fleet, row, moment):
 def test_without_votes_the_survivors_go_back_from_between_two_steps(fleet, which, moment):
     with script(fleet, which) as it:
         it.spare()
-        it.stop_voting(5)
+        it.give_budget(5)
         it.strike(1, moment, phase=6)
         it.wait_stalled()
         assert it.run_of(it.do(runbook="recover-rank")).repeats != "differs"

@@ -112,7 +112,7 @@ def test_a_standby_and_a_kill_with_and_without_votes(crashing: CrashFleet, kind:
 
         it.park(2)
         it.release()
-        it.stop_voting(EVERY)
+        it.give_budget(EVERY)
         it.strike_only(f"{unvoted}:1", more=EVERY + 2)
         it.wait_stalled()
         assert chosen(it.do(runbook="recover-rank")) == ["memory"]
@@ -122,7 +122,7 @@ def test_a_standby_and_a_kill_with_and_without_votes(crashing: CrashFleet, kind:
 @pytest.mark.rotating
 def test_a_standby_brings_the_votes_back_and_takes_over(crashing: CrashFleet) -> None:
     with drill(crashing, job_of("fsdp"), "late:0") as it:
-        it.stop_voting(EVERY)
+        it.give_budget(EVERY)
         it.do(runbook="standby-add", rank=0)
         wait_for("the ranks vote", lambda: not it.has_no_votes())
         it.strike(0)

@@ -130,7 +130,7 @@ def resume_and_lose_a_rank_under_a_budget(it, name):
     """Accelerate dispatches a batch before the script's attempt begins, so that job keeps its votes."""
     it.restore(hold=20)
     it.spare(4)
-    it.stop_voting(4, can=name != "Accelerate, batches that rank 0 dispatches")
+    it.give_budget(4, can=name != "Accelerate, batches that rank 0 dispatches")
     it.strike(1, phase=3)
     it.wait_stalled()
     assert it.do(runbook="recover-rank").bit_identical

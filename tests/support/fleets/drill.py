@@ -8,13 +8,13 @@ with drill(crashing, Job("fsdp"), "late:1") as it:     # rank 1 will kill itself
 """
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from gridagent.common.journal import read, verify
-from gridagent.wire import Cadence
+from gridagent.wire import Cadence, Protection
 from gridctl.errors import Refused
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Plan, Request
@@ -81,13 +81,18 @@ class Drill:
         assert found.state == "done", found.text
         return plan
 
-    def stop_voting(self, every_steps: int) -> None:
-        """Give the order that a budget gives to a job with short steps, and wait until it is followed."""
-        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, goes_back=True))
-        wait_for("no rank votes", self.has_no_votes)
+    def give_budget(self, every_steps: int) -> None:
+        """Give the order that a budget gives to a job with short steps, and wait for its first snapshots."""
+        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, slot_share=0.006))
+        wait_for("all ranks have taken snapshots", lambda: self._all(lambda one: one.costs.snapshot_s))
 
-    def has_no_votes(self) -> bool:
-        return all(rank.protection.goes_back for rank in self.job_view().ranks)
+    def wait_for_sent_slots(self) -> None:
+        """Wait until the job would outlive a node."""
+        wait_for("all slots reach the buddies", lambda: self._all(lambda one: one.sent_slot_steps))
+
+    def _all(self, holds: Callable[[Protection], object]) -> bool:
+        job = self.job_view()
+        return job is not None and all(holds(rank.protection) for rank in job.ranks)
 
     def run_of(self, plan: Plan) -> OperatorRun:
         return next(run for run in self.client.view("runs", OperatorRun) if run.plan == plan.id)
@@ -198,7 +203,7 @@ class Drill:
         trace, control = self.traces()
         for rank, lines in trace.losses.items():
             assert not (wrong := set(lines) - set(control.losses[rank])), (rank, sorted(wrong)[:3])
-            # A process that dies after its vote does not write the loss of that step.
+            # A process that dies after its update does not write the loss of that step.
             assert len(set(control.losses[rank]) - set(lines)) <= len(self.dead)
         assert all(control.digests.values())
         assert trace.digests == control.digests

@@ -179,7 +179,7 @@ class ScriptDrill(Drill):
         self.run.limit(step + 3)
         self.bury(rank)
 
-    def stop_voting(self, every_steps: int, *, can: bool = True) -> None:
+    def give_budget(self, every_steps: int, *, can: bool = True) -> None:
         """The ranks take only the steps that they are given."""
         self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, goes_back=True))
         self.reach(self.reach() + 3 * every_steps)

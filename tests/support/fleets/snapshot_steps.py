@@ -33,16 +33,21 @@ def wait_for_steps_after_a_snapshot(machine: Workstation, training: Training, st
     wait_for("steps after it", lambda: training.step() >= newest_step() + steps)
 
 
-def wait_until_it_goes_back(machine: Workstation) -> None:
-    def goes_back() -> bool:
-        ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
-        return bool(ranks) and all(rank["protection"].get("goes_back") for rank in ranks)
+def wait_for_budget(machine: Workstation) -> None:
+    """Wait until all ranks follow the order that the job's budget gives, and have taken snapshots."""
 
-    wait_for("no rank votes", goes_back)
+    def follows() -> bool:
+        ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
+        return bool(ranks) and all(
+            (rank["protection"].get("costs") or {}).get("snapshot_s") for rank in ranks
+        )
+
+    wait_for("all ranks follow the budget", follows)
 
 
 def wait_for_slots(machine: Workstation) -> int:
     """Return the steps between the job's slots, once all its ranks take them."""
+    wait_for_budget(machine)  # until then every step gets one
     return wait_for("all ranks take slots", lambda: _least(machine, "slot_steps"))
 
 

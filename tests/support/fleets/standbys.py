@@ -10,7 +10,7 @@ def named(case: object) -> object:
     return "-".join((case.kind, *case.args)) if isinstance(case, Job) else case
 
 
-MOMENTS = ("start", "forward", "backward", "late", "memory", "vote", "voted", "tail")
+MOMENTS = ("start", "forward", "backward", "late", "tail", "ended", "slot")
 
 
 EVERY = 5

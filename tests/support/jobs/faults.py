@@ -1,29 +1,26 @@
-"""Faults to inject into a training job, and a recovery that only rebuilds the process groups.
+"""Faults to inject into a training job.
 
 Arguments after the kind: `loose` (the loader is not registered), `gpu` (train on the GPU of
-LOCAL_RANK), `attempt` (steps are attempts), `regroup` (no rank dies: see `Regroup`), and
+LOCAL_RANK), `attempt` (steps are attempts), and
 `fault=ACT:MOMENT:STEP:RANK`. ACT is kill (SIGKILL to itself) or drop (its process groups). MOMENT is the
 point in the step: see `Fault`.
 """
 
 import contextlib
 import ctypes
-import json
 import os
 import signal
 import threading
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import record
 import torch
-from torch.distributed import PrefixStore, TCPStore
 
 from gridagent.train import CONTEXT, Session
 
-WORDS = ("attempt", "regroup", "torchdata", "wrapped", "workers", "loose", "gpu")
+WORDS = ("attempt", "torchdata", "wrapped", "workers", "loose", "gpu")
 
 
 def is_option(word: str) -> bool:
@@ -43,16 +40,14 @@ def install(session: Session, model: torch.nn.Module, optimizer: torch.optim.Opt
     for word in record.MORE:
         if word.startswith("fault="):
             Fault(session, model, optimizer, *word.partition("=")[2].split(":"))
-    if "regroup" in record.MORE:
-        threading.Thread(target=Regroup(session).run, daemon=True).start()
 
 
 class Fault:
     """Happens once, in one rank, at one moment of one step.
 
     start: before DDP hands out buffers; forward: within the model; backward: as the first gradient is there,
-    late: as the last is; memory: before the exchange that precedes the vote; vote: between the two;
-    voted: the vote has succeeded everywhere, here it counts as failed; tail: the optimizer has stepped.
+    late: as the last is; tail: the optimizer has stepped; ended: the step is counted, and has no slot yet;
+    slot: it has one.
     synced: before a forward pass that is not under `no_sync`; buffers: as DDP hands them out.
     device: like late, but only the GPU stops there, and the process dies a second later.
     A number: that fraction of the previous step's duration. The step "told" is read from FOLDER/strikes.
@@ -63,12 +58,12 @@ class Fault:
         self, session: Session, model: Any, optimizer: Any, act: str, moment: str, step: str, rank: str
     ) -> None:
         self.session, self.act, self.step = session, act, step
+        self.is_counted = moment in ("ended", "slot")
         self.name = f"{moment}:{rank}"
         self.done = record.FOLDER / f"fault-{moment}-{step}-{rank}"
         self.due = session.rank == int(rank)
         self.begun_s: list[float] = []
         parameters = list(model.parameters())
-        attempts, memory = session.attempts, session.attempts.buddy_exchange
         match moment:
             case "start":
                 model.register_forward_pre_hook(self.hook)
@@ -86,13 +81,9 @@ class Fault:
                 parameters[-1].register_hook(self.hook)
             case "late" | "device":
                 parameters[0].register_hook(self.hook if moment == "late" else self.stall_device)
-            case "memory":
-                memory.exchange = self.around(memory.exchange, before=True)  # type: ignore[method-assign]
-            case "vote":
-                memory.exchange = self.around(memory.exchange, before=False)  # type: ignore[method-assign]
-            case "voted":
-                voting = attempts._voting_steps
-                voting._try_vote = self.spoil(voting._try_vote)  # type: ignore[method-assign]
+            case "ended" | "slot":
+                slots = session.snapshots.slots
+                slots.step_ended = self.around(slots.step_ended, before=moment == "ended")  # type: ignore[method-assign]
             case "tail":
                 optimizer.register_step_post_hook(self.hook)
             case _:
@@ -100,7 +91,8 @@ class Fault:
 
     def now(self) -> bool:
         step = record.number("strikes", -1) if self.step == "told" else int(self.step)
-        if not self.due or not self.session.is_owner or self.session.step != step or self.done.exists():
+        is_at_step = self.session.step == step + self.is_counted
+        if not self.due or not self.session.is_owner or not is_at_step or self.done.exists():
             return False
         striking = record.FOLDER / "striking"
         return not striking.exists() or striking.read_text() == self.name
@@ -143,70 +135,3 @@ class Fault:
                 self.hook()
 
         return call
-
-    def spoil(self, function: Callable[..., str]) -> Callable[..., str]:
-        def call(*args: Any) -> str:
-            why = function(*args)
-            if self.now():
-                self.done.touch()
-                if self.act == "kill":
-                    os.kill(os.getpid(), signal.SIGKILL)
-                return "spoilt on purpose"
-            return why
-
-        return call
-
-
-class Regroup:
-    """Once all ranks are stalled, gives them new groups over a fresh store and lets them continue."""
-
-    def __init__(self, session: Session) -> None:
-        self.session = session
-        self.stores: list[Any] = []
-
-    def run(self) -> None:
-        number = 0
-        while True:
-            while not (self.session.attempts.is_aborted and self.session.is_blocked):
-                time.sleep(0.002)
-            self.once(number)
-            number += 1
-            while self.session.attempts.is_aborted:
-                time.sleep(0.0005)
-
-    def once(self, number: int) -> None:
-        session, registry = self.session, CONTEXT.registry
-        attempts = session.attempts
-        self.write(f"void-{number}-{session.rank}", [session.step, attempts.entered])
-        told = [self.read(f"void-{number}-{rank}") for rank in range(session.world_size)]
-        furthest = max(step for step, _ in told)
-        store = self.store(number)
-        inners = registry.build(PrefixStore(f"again/{number}", store), timedelta(seconds=60))
-
-        def switch() -> None:
-            if session.step < furthest:
-                attempts.apply()
-            registry.switch(inners, store)
-
-        session.runtime.mailbox.jobs.put(switch)
-        session.runtime.mailbox.cancel_stop()
-
-    def store(self, number: int) -> TCPStore:
-        if self.session.rank == 0:
-            store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-            self.write(f"store-{number}", store.port)
-        else:
-            store = TCPStore("127.0.0.1", self.read(f"store-{number}"), is_master=False)
-        self.stores.append(store)
-        return store
-
-    def write(self, name: str, value: Any) -> None:
-        draft = record.FOLDER / f"{name}.draft"
-        draft.write_text(json.dumps(value))
-        draft.rename(record.FOLDER / name)
-
-    def read(self, name: str) -> Any:
-        path = record.FOLDER / name
-        while not path.exists():
-            time.sleep(0.002)
-        return json.loads(path.read_text())

@@ -4,7 +4,7 @@ usage: steered.py FOLDER STEPS SCRIPT ARGS. The script gets FOLDER/out and ARGS.
 
 limit     no rank goes beyond this boundary, except as far as a handover needs it
 cutover   "PHASE LENGTH": a cutover's boundary is PHASE modulo LENGTH
-kill      "RANK STEP MOMENT": that rank kills itself, once. MOMENT is step (before the vote), tail (after the
+kill      "RANK STEP MOMENT": that rank kills itself, once. MOMENT is step (before the update), tail (after the
           optimizer), ended (STEP has just ended) or collective (at its second collective after STEP)
 at-R-S    made by rank R when it waits at boundary S
 """
@@ -68,7 +68,7 @@ def end_step(original, session, *args, **kwargs):
         time.sleep(0.02)
 
 
-def vote(original, attempts):
+def confirm(original, attempts):
     strike("step", CONTEXT.session.step)
     original(attempts)
 
@@ -95,7 +95,7 @@ def start(now, original=driver.Start):
 
 
 wrap(Session, "end_step", end_step)
-wrap(Attempts, "vote", vote)
+wrap(Attempts, "vote" if hasattr(Attempts, "vote") else "confirm_gradients", confirm)  # before 0.5.0
 wrap(Attempts, "end_step", tail)
 wrap(CollectiveLog, "forward", collective)
 driver.Start = start

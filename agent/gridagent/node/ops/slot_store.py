@@ -131,6 +131,8 @@ class SlotStore:
         fcntl.fcntl(
             held.descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
         )
+        # The rank has gone on from whatever its earlier series hold.
+        self._held = {key: one for key, one in self._held.items() if (one.user, key[1]) != (user, first.rank)}
         self._held[first.series, first.rank] = held
         return FileIO(os.dup(held.descriptor), "r+")
 

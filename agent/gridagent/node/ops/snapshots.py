@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import threading
 import time
@@ -32,7 +33,7 @@ from gridagent.node.ops.snapshot_store import MEMORY_KEPT, SnapshotStore
 from gridagent.node.sessions.server import Sessions
 from gridagent.node.sessions.state import Session
 from gridagent.node.telemetry.spool import Spool
-from gridagent.wire import Ask, Holder, OpRequest, RankStatus, Replication, Series, Snapshot, plain
+from gridagent.wire import Ask, Cadence, Holder, OpRequest, RankStatus, Replication, Series, Snapshot, plain
 from gridagent.wire.lanes import Part, Receipt
 from gridagent.wire.protection import SLOT, SlotPart
 
@@ -47,6 +48,10 @@ _LIST_S = 5.0
 
 class _SeriesArgs(msgspec.Struct):
     series: Series
+
+
+class _Token(msgspec.Struct):
+    token: int
 
 
 class _List(_SeriesArgs):
@@ -175,6 +180,8 @@ class Snapshots:
     async def handle_request(self, session: Session, ask: Ask) -> Any:
         """Answer a rank's request about snapshots or slots: see `Ask`. Raises `OpFailed`."""
         try:
+            if ask.kind == "slot_order":
+                return plain(self._slot_order(session, msgspec.convert(ask.args, _Token).token))
             if ask.kind == "shelf":
                 series = msgspec.convert(ask.args, _SeriesArgs).series
                 return str(self.snapshot_store.shelf(series, session.owner))
@@ -336,6 +343,16 @@ class Snapshots:
             )
         except OSError:
             return []
+
+    def _slot_order(self, session: Session, token: int) -> Replication:
+        """Return an order that lets a rank keep slots on this node, and nothing else. Raises `OSError`.
+
+        All nodes give a job's ranks the same series, and no guest can get that of another user or job.
+        """
+        named = f"{session.guest} {session.job} {token}"
+        order = Replication(hashlib.sha256(named.encode()).hexdigest()[:16], Cadence())
+        self._orders.record(session.owner, session.job, order)
+        return order
 
     def _takes_checkpoints_in(self, session: Session, taken: Snapshot) -> bool:
         saving = session.protection.saving

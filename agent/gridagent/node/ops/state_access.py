@@ -30,15 +30,21 @@ class StateAccess:
         """Return the session's reply."""
         session = self._sessions.get(request.args["session"])
         match request.kind:
-            case "job.replicate" if (order := arguments(request, Replication)).cadence.memory_steps:
+            case "job.replicate":
+                order = arguments(request, Replication)
                 self._orders.record(session.owner, request.job, order)
-                self._store.open_shelf(order.series, session.owner)
+                if order.cadence.memory_steps:
+                    self._store.open_shelf(order.series, session.owner)
             case "job.checkpoint":
                 self._orders.record(session.owner, request.job, arguments(request, Checkpointing))
             case "job.resume":
                 self._orders.record(session.owner, request.job, arguments(request, Resume).order)
-            case "handover.join" if snapshot := arguments(request, HandoverJoin).back_to:
-                self._give(snapshot, session)
+            case "handover.join":
+                join = arguments(request, HandoverJoin)
+                if join.slots:
+                    self._orders.record(session.owner, request.job, join.slots)
+                for snapshot in filter(None, (join.back_to, join.adopts_from)):
+                    self._give(snapshot, session)
             case "job.convert":
                 self._give(arguments(request, Snapshot), session)
         return await self._relay.run(request)

@@ -78,7 +78,7 @@ class Sessions(SessionTable):
         successor: Whether an earlier agent used this home, whose sessions may reconnect.
         about_node: Returns what every user may know of the node's status.
         on_start: Answers the request `start` of a guest, or of anyone else.
-        accounts: The users' exits and marks. By default they are files beside the socket.
+        accounts: The users' exits. By default they are files beside the socket.
     """
 
     def __init__(
@@ -112,8 +112,7 @@ class Sessions(SessionTable):
         self._warned_s: dict[int, float] = {}  #: by guest
 
     async def start(self) -> None:
-        """Delete stale marks, and listen."""
-        self.marks()
+        """Listen."""
         await self.listen_in(self._path.parent)
 
     async def listen_in(self, folder: Path) -> None:
@@ -168,7 +167,6 @@ class Sessions(SessionTable):
             if not session.ended:
                 self._end(session, "finished", "its rehearsal has ended it")
             del self._by_id[session.id]
-            (self.accounts.of(None).marks_folder / session.id).unlink(missing_ok=True)
             remove(folder_of(self._path), session.id)
         return True
 
@@ -394,6 +392,7 @@ class Sessions(SessionTable):
         path: Path,
     ) -> Session:
         before = known.runner if known and known.writer is writer else None
+        followed = known.following if known and known.writer is writer else None
         if known is None or known.ended:
             session = self._by_id[hello.session] = Session(hello, pid, owner, path)
             session.gpus = session.gpus or (known.gpus if known else [])
@@ -407,6 +406,8 @@ class Sessions(SessionTable):
             session.writer.close()
         session.writer = writer
         if hello.runner and before and hello.runner.state == before.state:  # it says hello every few seconds
+            return session
+        if hello.following and followed and hello.following.state == followed.state:  # it does in every step
             return session
         self._follow(session)
         state = hello.runner.state if hello.runner else session.state

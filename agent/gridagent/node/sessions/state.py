@@ -165,11 +165,7 @@ class SessionTable:
 
     def ranks(self) -> list[RankStatus]:
         """Return this node's live and ended ranks, sorted by job and rank."""
-        found = [
-            session.as_rank() if session.connected else self._with_mark(session)
-            for session in self._by_id.values()
-            if session.role == "rank"
-        ]
+        found = [session.as_rank() for session in self._by_id.values() if session.role == "rank"]
         live = {(rank.job, rank.rank) for rank in found if rank.connected}  # before its runner has heard
         runners = self.runners()
         by_process = {runner.process: runner for runner in runners}
@@ -186,13 +182,6 @@ class SessionTable:
 
     def account_of(self, session: Session) -> Account:
         return self.accounts.of(session.guest, session.socket)
-
-    def _with_mark(self, session: Session) -> RankStatus:
-        return replace(session.as_rank(), mark=self.account_of(session).mark(session.id))
-
-    def marks(self) -> dict[str, str]:
-        """Return session -> last fingerprint for the newest sessions that this agent does not know."""
-        return {name: mark for account in self.accounts for name, mark in account.marks(self._by_id).items()}
 
     def spares(self) -> list[SpareStatus]:
         """Return the live spares."""

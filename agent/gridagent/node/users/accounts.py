@@ -1,28 +1,19 @@
-"""What the agent keeps apart for each user: exits, marks, supervisors and the use of the socket."""
+"""What the agent keeps apart for each user: exits, supervisors and the use of the socket."""
 
 import contextlib
-import re
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from gridagent.common.local.names import SESSION_ID
 from gridagent.node.exits.notes import folder_of
 from gridagent.node.exits.process import identity
 from gridagent.node.exits.tracker import KEPT_S, Exits
 from gridagent.node.users.allowance import CONNECTIONS_MAX, Allowance
 from gridagent.node.users.folders import RECORDS_FOLDER, guest_folder, make_guest_folder
-from gridagent.node.users.names import USERS_FOLDER, session_of
-from gridagent.node.users.untrusted import files_in, read_start
+from gridagent.node.users.names import USERS_FOLDER
+from gridagent.node.users.untrusted import files_in
 from gridagent.runner.registry import PARKING, supervisors_in
 from gridagent.wire import RankExit, SupervisorStatus
-
-MARK_BYTES_MAX = 96
-MARK = re.compile(r"[0-9]{1,20} [0-9a-f]{64}( begun)?")
-#: The most marks of one user's unknown sessions that the status reports.
-MARKS_MAX = 32
-#: Older marks are useless: their job ended long ago.
-MARK_AGE_S_MAX = 7 * 86400.0
 
 
 class Account:
@@ -31,7 +22,7 @@ class Account:
     def __init__(self, socket: Path, uid: int | None) -> None:
         folder = socket.parent if uid is None else guest_folder(socket, uid)
         self.socket, self.uid, self.allowance = socket, uid, Allowance()
-        self.launch_folder, self.marks_folder = folder / "launch", folder / "marks"
+        self.launch_folder = folder / "launch"
         self._notes = folder_of(folder / socket.name)
         self._records = self._notes if uid is None else folder / RECORDS_FOLDER
         self.exits = Exits(self._notes, uid, self._records)
@@ -49,25 +40,6 @@ class Account:
                 return False
             self._processes[session] = pid, identity(pid)
         return True
-
-    def mark(self, session: str) -> str:
-        """Return a process's last fingerprint (`train/state/fingerprint.py`); "" if there is none."""
-        text = read_start(self.marks_folder / session, self.uid, MARK_BYTES_MAX).decode("ascii", "replace")
-        return text.strip() if MARK.fullmatch(text.strip()) else ""
-
-    def marks(self, known: Collection[str]) -> dict[str, str]:
-        """Return session -> mark for the newest sessions that are not `known`, and delete stale marks."""
-        found: list[tuple[float, str]] = []
-        for path in files_in(self.marks_folder, self.uid):
-            if path.name in known:
-                continue
-            with contextlib.suppress(OSError):  # its process is exiting
-                if time.time() - (t_unix_s := path.lstat().st_mtime) > MARK_AGE_S_MAX:
-                    path.unlink()
-                elif SESSION_ID.fullmatch(path.name) and session_of(self.uid, path.name) == path.name:
-                    found.append((t_unix_s, path.name))
-        newest = [name for _, name in sorted(found, reverse=True)[:MARKS_MAX]]
-        return {name: mark for name in newest if (mark := self.mark(name))}
 
     def supervisors(self) -> list[SupervisorStatus]:
         return supervisors_in(self.launch_folder, self.uid)

@@ -36,7 +36,7 @@ def make_guest_folder(socket: Path, uid: int) -> None:
     for passable in (folder.parent, folder):
         _make_passable(passable)
     (folder / RECORDS_FOLDER).mkdir(mode=0o700, exist_ok=True)
-    for name in ("launch", "handovers", "marks", "exits", "output"):
+    for name in ("launch", "handovers", "exits", "output"):
         (folder / name).mkdir(mode=0o700, exist_ok=True)
         os.chown(folder / name, uid, -1)
     if not link.is_symlink():

@@ -32,7 +32,7 @@ _LIBRARIES = (
     os.path.dirname(torch.__file__) + os.sep,
     os.path.dirname(os.__file__) + os.sep + "queue.py",
 )
-VOTE = "the end of its step"
+MEETING = "the end of its step"
 
 
 #: Its name, first member and size. All members would make what rank 0 reads grow with the job's square.
@@ -103,7 +103,7 @@ class MismatchWatch:
         position: Callable[[], tuple[int, int, bool]],
         found: Callable[[str], None],
     ) -> None:
-        """`position` returns the generation, the step, and whether the rank waits in its vote."""
+        """`position` returns the generation, the step, and whether the rank waits in a meeting."""
         self._registry, self._position, self._found = registry, position, found
         self._trainer = threading.get_ident()
         self._beats = 0
@@ -127,13 +127,13 @@ class MismatchWatch:
                         self._found(text)
 
     def _waiting(self) -> Waiting | None:
-        _, step, is_voting = self._position()
+        _, step, is_meeting = self._position()
         groups = self._registry.groups()
         if not groups or any(group.inner is None for group in groups) or self._registry.gate_closed:
             return None
         calls = [(_key(group), method) for group in groups for method in group.incomplete()]
-        if is_voting:
-            calls.append((("", 0, groups[0].size()), VOTE))
+        if is_meeting:
+            calls.append((("", 0, groups[0].size()), MEETING))
         queued = tuple((_key(group), *group.queued()) for group in groups)
         numbers = [number for _, _, some in queued for number, _ in some]
         if not (calls or numbers) or 0 in numbers:  # nothing tells whether a send has been received

@@ -83,7 +83,7 @@ class StartupRecording:
         self.enabled = False  #: the process runs under an agent
         self.phase = ProcessPhase.SETUP
         self.size_bytes = 0  #: only grows
-        self.peers: dict[int, bytes] = {}  #: recordings of this buddy's peers; a former one may come back
+        self.peers: dict[int, bytes] = {}  #: recordings of its peers in the ring; a former one may come back
         self.run = 0  #: training runs that this process has ended or skipped
         self._results: dict[str, list[Result | None]] = {}
         self._replayed: Counter[str] = Counter()

@@ -202,20 +202,15 @@ class CostMeter:
         self._whole_steps = WholeSteps()
         self._stored: Stored | None = None
         self._report_s = 0.0
-        self._had_votes = False
         self._steps = 0  #: since the last timed one
         GUARD_TIME.is_on = True
 
-    def step_ended(self, *, has_votes: bool, obstacle: Callable[[], str]) -> None:
-        """Count a step. `obstacle`: see `Costs`."""
+    def step_ended(self) -> None:
+        """Count a step."""
         self._count_snapshot()
         self._steps += 1
         in_step_s, self.in_step.total_s = self.in_step.total_s, 0.0
         steps_s = self._steps_s
-        if has_votes != self._had_votes:  # the last figures are of another mode
-            self._had_votes = has_votes
-            steps_s.clear()
-            self._report_s = 0.0
         if GUARD_TIME.is_on:
             steps_s.append(max(0.0, in_step_s))
             self._guards_s.append(GUARD_TIME.take_s(self._steps))
@@ -228,7 +223,6 @@ class CostMeter:
             step_s=_median(steps_s),
             snapshot_s=self._snapshots.cost_s,
             copy_s=self._snapshots.copy_s,
-            obstacle=obstacle(),
             guards_s=_median(self._guards_s),
             slot_s=self.slot_s,
         )
@@ -281,4 +275,4 @@ def _differ(before: Costs, now: Costs) -> bool:
         (before.slot_s, now.slot_s),
     )
     is_near = all(math.isclose(old, new, rel_tol=_CHANGE_SHARE) for old, new in pairs)
-    return not is_near or before.obstacle != now.obstacle
+    return not is_near

@@ -33,8 +33,6 @@ class Loops:
         self._steps: _Loop | None = None
         self._loaded: dict[str, int] | None = None
         self._aborted = False
-        self._boundary: tuple[_Loop, int] | None = None  #: the epoch in which the last step ended
-        self._ahead: int | None = None  #: that of the aborted step, after `step_back`
 
     @property
     def counts_steps(self) -> bool:
@@ -69,13 +67,13 @@ class Loops:
         finally:
             self._steps = None
 
-    def resume(self, step: int, *, restored: bool) -> None:
+    def resume(self, step: int) -> None:
         """Set the loop variables as they were when the step before `step` had just ended.
 
-        Call it beneath the script's frames. `restored`: the state was replaced, not merely rewound.
+        Call it beneath the script's frames, once the state has been replaced.
         """
         loaded, self._loaded, self._aborted = self._loaded, None, True
-        if restored and loaded and self._epochs:
+        if loaded and self._epochs:
             _assign(self._epochs, loaded["epoch"])
         if self._steps:
             _assign(self._steps, step - 1)
@@ -86,22 +84,6 @@ class Loops:
             if loop and loop.frame:
                 value, loop.value = loop.value, variables_of(loop.frame).get(loop.variable, loop.value)
                 _assign(loop, value)
-
-    def at_boundary(self) -> None:
-        """Note the epoch in which a step has ended."""
-        self._boundary = (self._epochs, self._epochs.value) if self._epochs else None
-
-    def step_back(self) -> None:
-        """Return to that epoch until `step_forward`. Call both beneath the script's frames."""
-        if self._boundary and (loop := self._boundary[0]) is self._epochs:
-            self._ahead = loop.value
-            _assign(loop, self._boundary[1])
-
-    def step_forward(self) -> None:
-        """Be in the aborted step's epoch again, whether or not the script has counted up to it."""
-        ahead, self._ahead = self._ahead, None
-        if self._epochs and ahead is not None:
-            _assign(self._epochs, ahead)
 
     def state_dict(self) -> dict[str, int]:
         loop = self._epochs

@@ -28,7 +28,6 @@ class Preview(msgspec.Struct, frozen=True):
 
     positions: dict[str, Packed] = {}
     probes: dict[str, Probe] = {}
-    last: bool = False  #: the job is stalled, so its loaders do not advance
     variables: Sent | None = None  #: only once the batches have differed without them
 
 
@@ -74,7 +73,7 @@ def follow(channel: EncryptedSocket, check: Callable[[Preview], wire.Joined]) ->
         began_s, rounds = time.monotonic(), rounds + 1
         found = check(preview)
         behind = bool(preview.positions) and time.monotonic() - began_s > _CAUGHT_UP_S
-        again = behind and rounds < _ROUNDS_MAX and not (preview.last or found.differs)
+        again = behind and rounds < _ROUNDS_MAX and not found.differs
         again |= bool(found.differs) and preview.variables is None
         channel.send(msgspec.msgpack.encode(_Answer(found, again)))
         if not again:

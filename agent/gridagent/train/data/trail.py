@@ -7,7 +7,7 @@ Move = Literal["restart", "skip", "use"]
 
 
 class FetchLog:
-    """The moves of one step. A repeated step fetches nothing, and follows them again."""
+    """The moves of one step."""
 
     def __init__(self) -> None:
         self._moves: list[Move] = []
@@ -42,10 +42,6 @@ class FetchLog:
             return [] if self.is_followed else ["use"]  # the script reads its loader by itself
         start, self._followed = self._followed, self._moves.index("use", self._followed) + 1
         return self._moves[start : self._followed]
-
-    def rewind(self) -> None:
-        """Go back to the first move."""
-        self._followed = 0
 
     def clear(self) -> None:
         """Begin the next step."""

@@ -464,12 +464,12 @@ class _FitRun(Run):
             step(**kwargs)
             return loss
 
-        def evaluate_and_vote() -> Any:
+        def evaluate_and_confirm() -> Any:
             loss = evaluate()
-            self.session.attempts.vote()
+            self.session.attempts.confirm_gradients()
             return loss
 
-        return step(closure=evaluate_and_vote, **kwargs)
+        return step(closure=evaluate_and_confirm, **kwargs)
 
     def _update_learning_rates(self, update: Callable[..., None], **arguments: Any) -> None:
         if self.session.is_owner or is_shadowing() or not arguments["update_plateau_schedulers"]:

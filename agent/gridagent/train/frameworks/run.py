@@ -323,8 +323,7 @@ class Run:
         if not self._is_started:
             self._start(reporting=False)
         self._start(reporting=True)
-        if not self.session.runtime.repeats_effects:
-            self.unmute()
+        self.unmute()
 
     def _start(self, *, reporting: bool) -> None:
         self._is_started = True

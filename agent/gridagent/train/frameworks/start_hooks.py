@@ -12,7 +12,7 @@ from torch import nn
 from gridagent.train.rank.inventory import RankState, local
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.undo import Window
+from gridagent.train.state.small_state import SmallState
 from gridagent.train.variables.variables import is_same
 
 #: Registered with the session. Copying the parameters takes time and memory, so it is done only if needed.
@@ -31,8 +31,7 @@ def observing(model: nn.Module | None) -> Iterator[None]:
 @contextlib.contextmanager
 def undone(state: RankState) -> Iterator[None]:
     """Restore the rank's state after the block, except for the optimizers' moments."""
-    rng, window = Rng.read(state.generators), Window(state)
-    window.begin()
+    rng, before = Rng.read(state.generators), SmallState(state)
     modules = state.modules.values() if OBSERVED["change_parameters"] else ()
     copies = [(local(p), local(p).to("cpu", copy=True)) for module in modules for p in module.parameters()]
     try:
@@ -43,10 +42,9 @@ def undone(state: RankState) -> Iterator[None]:
         # Loading again also fills what the hooks have made, and what could not be made without them.
         variables = state.variables
         after = variables.capture()
-        is_changed = bool(variables.missed) or not is_same(window.variables, after)
-        variables.note_overwritten(window.variables, after)
-        if not window.save_error:
-            window.restore(variables=is_changed and not variables.load_again)
+        is_changed = bool(variables.missed) or not is_same(before.variables, after)
+        variables.note_overwritten(before.variables, after)
+        before.restore(variables=is_changed and not variables.load_again)
         if is_changed and variables.load_again:
             variables.load_again()
         rng.put_back()

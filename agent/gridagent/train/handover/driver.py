@@ -64,7 +64,7 @@ from gridagent.train.handover.messages import (
 from gridagent.train.handover.parts import SessionParts
 from gridagent.train.handover.protocol import Coordinator, Member
 from gridagent.train.handover.records import RecordFile
-from gridagent.train.handover.recovery import align, dead_sources, publish_standby_vote
+from gridagent.train.handover.recovery import agree_on_boundary, dead_sources
 from gridagent.train.handover.rendezvous import Rendezvous
 from gridagent.train.handover.state_source import StateSource
 from gridagent.train.handover.timings import CutoverLog
@@ -171,7 +171,7 @@ class Driver:
         self._dead_sources: dict[str, Member] = {}  #: party -> the machine of a dead rank that we act for
         self._state_source: StateSource | None = None
         self._groups_made = -1
-        self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
+        self._boundary = -1  #: the furthest step at which a rank is blocked, if the job is stalled
 
         # Used only in the coordinator's process.
         self._records: RecordFile | None = None
@@ -224,16 +224,14 @@ class Driver:
             self._act_for_dead_source(order, plan, dead_source)
         store = self._next.store(order.epoch_to)
         rendezvous = Rendezvous(store, self._runtime.world_size, coordinates, self._join_error)
-        if order.standing and me.role == "target":
-            publish_standby_vote(self._runtime, self._parts.standbys.follower, store)
-        elif order.standing:
-            self._boundary = align(self._runtime, self._parts.attempts, rendezvous, order)
+        if order.standing and me.role != "target":
+            self._boundary = agree_on_boundary(rendezvous, order.members, me.rank, self._runtime.step)
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         if me.role == "target":
             self._state_source.prepare(self._channels)
         for source in [order.me] if me.role == "source" else dead_sources(order.me, order.members):
-            self._state_source.offer(self._channels, source.rank, self._boundary)
+            self._state_source.offer(self._channels, source.rank)
         if me.role != "source":
             training = None if order.standing or me.role == "target" else self._runtime
             adopters = adopters_in(self.members)
@@ -385,7 +383,7 @@ class Driver:
         if machine is None:
             return
         phase = machine.phase
-        if not isinstance(event, Tick):  # among the events are the members' votes
+        if not isinstance(event, Tick):
             trace.debug("handover %s: %s got %s", self.handover, self._party_of(name), event)
         if isinstance(event, Received) and isinstance(event.msg, Receiving):
             self._cutover.arrived(event.party, event.msg.arrived_bytes)
@@ -413,9 +411,7 @@ class Driver:
     def _is_blocked_at_boundary(self) -> bool:
         """Return whether the job is stalled, and this rank need not take a step to reach the boundary."""
         runtime = self._runtime
-        is_told = self._boundary >= 0 and runtime.mailbox.stop_at == self._boundary
-        goes_back = self._terms.back_to is not None  # to a snapshot, so ranks may be blocked at any step
-        return is_told and runtime.mailbox.blocked and (goes_back or runtime.step == self._boundary)
+        return self._boundary >= 0 and runtime.mailbox.stop_at == self._boundary and runtime.mailbox.blocked
 
     def _last_begun_step(self) -> int:
         if not self._runtime.is_owner:
@@ -598,15 +594,20 @@ class Driver:
 
     def _gather(self, generation: int) -> None:
         assert self._member is not None
-        when = generation, self._member.boundary, self._member.plan.resume_deadline_s
-        why = self._next.gather(*when) or self._parts.sharing.prepare(self.members, *when)
+        assert self._state_source is not None
+        timeout_s = self._member.plan.resume_deadline_s
+        why = self._next.gather(generation, self._member.boundary, timeout_s)
+        stored = self._state_source.stored
+        why = why or self._parts.sharing.prepare(self.members, stored, generation, timeout_s)
         self.post("member", GatherFailed(why) if why else GatherDone())
 
     def _enter(self, generation: int) -> None:
         assert self._state_source is not None
         self._runtime.stores = self._next.enter()
-        self._parts.sharing.enter(self.members)
         self._state_source.roll_back()
+        self._parts.sharing.enter(self.members)
+        if self._terms.slots is not None:
+            self._parts.snapshots.default_order = self._terms.slots
         if self._terms.skips is not None:
             self._runtime.skips = self._terms.skips
         self._runtime.enter_generation(generation)

@@ -17,6 +17,7 @@ from gridagent.train.errors import HandoverError
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
+from gridagent.train.slots.taking import Slots
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport.channels import MEET_TIMEOUT_S, Channels
@@ -34,7 +35,7 @@ class Standbys:
     handle the agent's commands, and `step_ended` runs in the training thread.
     """
 
-    def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
+    def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts, slots: Slots) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
         #: Sessions of the standbys that this rank has dropped. A frozen standby cannot report that itself.
@@ -45,6 +46,8 @@ class Standbys:
         self._runtime = runtime
         self._feeds = feeds
         self._attempts = attempts
+        self._slots = slots
+        self.stays = False  #: the standby of `leader` is to take over if this rank dies
         self._channels: Channels | None = None
         self._expecting_leader = threading.Event()
         self.guard = ErrorBoundary("hot standby", lambda _why: self._drop())
@@ -73,7 +76,7 @@ class Standbys:
             if differs := preview.offer(channel, feeds, lambda more: read(with_variables=more)):
                 raise HandoverError(f"{'; '.join(differs)}. A new plan will report this and can be applied")
             leader: Leader = self._runtime.at_boundary(
-                lambda: self._lead(transport, target.session), request.ttl_s
+                lambda: self._lead(transport, target.session, stays=request.standby), request.ttl_s
             )
             began_s = time.monotonic()
             while not leader.settled.wait(_POLL_S) and command.left_s(request.ttl_s) > 0:
@@ -117,6 +120,7 @@ class Standbys:
         """Stop leading the standby, if there is one."""
         if (leader := self.leader) is not None:
             self.leader = None
+            self.stays = False
             self.lost_paths = []
             leader.close()
 
@@ -127,13 +131,16 @@ class Standbys:
         finally:
             self._runtime.send_hello()
 
-    def _lead(self, transport: Transport, spare: str) -> Leader:
+    def _lead(self, transport: Transport, spare: str, *, stays: bool) -> Leader:
         if self.leader is not None:
             raise HandoverError(f"rank {self._runtime.rank} already has a hot standby")
         if hidden := wrapper_optimizer(self._runtime.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register the inner one")
-        leader = Leader(self._runtime, transport, lambda: self._attempts.broken)
-        self.leader = leader
+        if stays and self._slots.why_not:
+            raise HandoverError(f"a standby needs slots, and the rank has none: {self._slots.why_not}")
+        slot_split = self._slots.split_of_each_step if stays else None
+        self.leader = Leader(self._runtime, transport, lambda: self._attempts.broken, slot_split)
+        self.stays = stays
         self._standby_session = spare
         return self.leader
 

@@ -1,12 +1,12 @@
 """Both ends of a moving rank's state transfer, for each value of `wire.Member.state_from`.
 
-""          all state is streamed, by the rank itself or by the donor replica of a dead rank
-"shadow"    the target is a hot standby and has the state. If the rank died between its vote and the end of
-            its step, the target applies that step and gets the remaining small state from the donor replica
-"snapshot"  the target loads it from a file, as does every other rank: all go back to that step
+""          all state is streamed, by the rank itself or by the adopter of an absent rank
+"shadow"    the target is a hot standby. It has the state of a live rank, and the last slots of a dead one
+"snapshot"  the target loads it from a file
+
+In a stalled job, and in a rollback, all other ranks load their slot or snapshot of the same step too.
 """
 
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +14,6 @@ import msgspec
 
 from gridagent import wire
 from gridagent.common.host.memory import MemoryClaim
-from gridagent.common.local.environment import hold_s
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.parts import SessionParts
@@ -22,11 +21,9 @@ from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.inventory import RankState, StateEntry, StateError, digests
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rank.saved_files import LostSteps
-from gridagent.train.replication.reconstruct import own_state, rebuild_peer_state
-from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.shares import SHARES, unpack_shares
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.shrink import adopters_in
+from gridagent.train.step.shrink import StoredStates, adopters_in
 from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.channels import Channels
 from gridagent.train.transport.fault_injection import Damage
@@ -57,22 +54,30 @@ class StateSource:
         self._planned_transport = order.transport
         self._ttl_s = order.ttl_s
         self.found = wire.Joined()  #: the result of checking a target's loaders against its source's
-        _check_between(runtime, parts.attempts, order)
-        #: The snapshot to go back to, if any. It is read and verified before the pause.
-        self._snapshot = self._parts.snapshots.load(order.back_to) if order.back_to else None
-        follower = self._parts.standbys.follower
+        _check_stall(runtime, parts.attempts, order)
+        follower = parts.standbys.follower
+        if follower and (order.standing or self._sources[runtime.rank].state_from != "shadow"):
+            follower.stop()
+        #: The slot or snapshot to go back to, if any. It is read and verified before the pause.
+        self._snapshot: tuple[Head, dict[str, StateEntry]] | None = None
+        if back_to := order.back_to:
+            self._snapshot = (follower and follower.slot(back_to)) or parts.snapshots.load(back_to)
+        self._dead_state = parts.snapshots.load(order.adopts_from)[1] if order.adopts_from else None
         survivors = {member.session for member in order.members if member.role == "survivor"}
         #: This process is the standby of a dead rank, and may hold the only copy of its state.
         self.may_hold_only_copy = follower is not None and self._sources[runtime.rank].session in survivors
-        if follower and (order.standing or self._sources[runtime.rank].state_from != "shadow"):
-            follower.stop()
 
-    def offer(self, channels: Channels, rank: int, boundary: int) -> None:
+    @property
+    def stored(self) -> StoredStates:
+        """What this process has loaded, and not installed yet."""
+        return StoredStates(self._snapshot[1] if self._snapshot else None, self._dead_state)
+
+    def offer(self, channels: Channels, rank: int) -> None:
         """As source, open the transport and send a rank's loader preview. In the joining thread."""
         if not self._sources[rank].state_from:
             channel = channels.state(rank, self._ttl_s)
             channels.open_transport(rank, self._planned_transport, self._runtime.registry, sends=True)
-            preview.offer(channel, self._parts.feeds, lambda more: self._preview(rank, boundary, more))
+            preview.offer(channel, self._parts.feeds, lambda more: self._preview(rank, more))
 
     def prepare(self, channels: Channels) -> None:
         """As target, open the transport, and position and check the loaders. In the joining thread."""
@@ -105,51 +110,32 @@ class StateSource:
             head = msgspec.structs.replace(head, digests=digests(list(entries.values())), hash="sha256")
         self._snapshot = head, entries
 
-    def _preview(self, rank: int, boundary: int, with_variables: bool) -> preview.Preview:
-        runtime = self._runtime
-        buddy = self._parts.attempts.buddy_exchange.store
-        if rank == runtime.rank and not self._stalled:
-            return preview.rank_preview(runtime, self._parts.feeds, with_variables=with_variables)
-        found = preview.Preview(last=True)
-        variables = Sent()
-        if rank in runtime.absent:
-            found = preview.Preview(self._parts.sharing.positions(rank))
-        elif buddy and rank == runtime.rank and buddy.ended:
-            found = preview.Preview(buddy.ended.loaders, last=True)
-            variables = runtime.state.variables.send(buddy.ended.variables) if with_variables else variables
-        elif buddy and rank != runtime.rank and (peer := buddy.peer_states.get(boundary)):
-            found = preview.Preview(peer.buddy_state.loaders, buddy.probes(boundary), last=True)
-            variables = peer.buddy_state.variables
-        return msgspec.structs.replace(found, variables=variables) if with_variables else found
+    def _preview(self, rank: int, with_variables: bool) -> preview.Preview:
+        if rank == self._runtime.rank:
+            return preview.rank_preview(self._runtime, self._parts.feeds, with_variables=with_variables)
+        return preview.Preview(
+            self._parts.sharing.positions(rank), variables=Sent() if with_variables else None
+        )
 
     def send(self, transport: Transport, rank: int, boundary: int) -> TransferReport:
         """As source, send the state of our own rank or of a dead one."""
         runtime = self._runtime
         channel = transport.channel
         if not self._sources[rank].state_from:
-            entries, rng_entries = self._state(rank, boundary)
+            entries, rng_entries = self._state(rank)
             report = send_state(transport, entries, rng_entries, self._damage)
             report.missed = list(map(describe, runtime.state.variables.stuck))
             return report
         partial.send(channel, Head("boundary"))
         reply = partial.receive(channel)
         if reply.digests:
-            # A dead rank's state is known only by the digests that it sent to its standby or its snapshot.
-            leader = self._parts.standbys.leader if rank == runtime.rank else None
+            # A stored state is known only by the digests of the process that has loaded it.
+            leader = self._parts.standbys.leader if self._snapshot is None else None
             proof, measured = (leader.last_header, leader.measured()) if leader else (reply, None)
             return TransferReport(proof.digests, 0, key_id=channel.key_id, transferred=measured)
-        entries, _ = self._state(rank, boundary)
+        entries, _ = self._state(rank)
         sums = partial.checksums(entries, boundary)
-        if rank != runtime.rank and self._parts.attempts.buddy_exchange.sharded:
-            if reply.kind != "tail":
-                raise StateError(
-                    f"rank {rank} has no replica, and its hot standby has not reached step {boundary}"
-                )
-            # Our shard differs from the dead rank's, so only the small state is compared.
-            entries = [entry for entry in entries if not partial.is_trained(entry)]
-            head = Head("rest", about="small")
-        else:
-            head = Head("rest", kept=[name for name in sums if sums[name] == reply.sums.get(name)])
+        head = Head("rest", kept=[name for name in sums if sums[name] == reply.sums.get(name)])
         kept = set(head.kept)
         sent_bytes = partial.send_over(
             transport, head, [entry for entry in entries if entry.name not in kept]
@@ -161,8 +147,7 @@ class StateSource:
         runtime = self._runtime
         channel = transport.channel
         runtime.written_files.loaded(None)
-        # A dead process may have run the code after its last step, or a part of it.
-        lost = LostSteps(time.time() - hold_s(), boundary - 1) if self._stalled else None
+        lost: LostSteps | None = None
         if not self._sources[runtime.rank].state_from:
             report = receive_state(transport, runtime.state, self._parts.feeds.reopen, self._damage)
         else:
@@ -181,8 +166,6 @@ class StateSource:
             self._snapshot = None
         if (differs := self._parts.feeds.findings().differs) and not (self._stalled or self.found.differs):
             raise TransferError(differs)
-        mark = self._sources[runtime.rank].mark
-        runtime.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
         if lost:
             runtime.saved_files.repeat(lost)
         runtime.take_over(boundary)
@@ -195,7 +178,9 @@ class StateSource:
             return
         runtime = self._runtime
         head, loaded = self._snapshot
-        self._snapshot = None
+        self._snapshot = self._dead_state = None
+        if self._parts.attempts.is_held:  # it has not left that boundary
+            return
         if not self._stalled:  # after a fault, the repeated steps write the same files again
             runtime.saved_files.put_aside_after(head.step)
         runtime.saved_files.repeat(LostSteps(head.t_unix_s, runtime.step))
@@ -222,45 +207,32 @@ class StateSource:
         follower.stop()
         channel = transport.channel
         carried = follower.transport.describe()
-        # A standby gets newly adopted shares only at the end of the next step. Until then the buddy has them.
+        # A standby gets newly adopted shares only at the end of the next step.
         shares = unpack_shares(follower.parts[SHARES].data if SHARES in follower.parts else None)
         if follower.has_state_at(boundary) and self._adopted <= shares.keys():
             partial.send(channel, Head("whole", digests=follower.last_header.digests))
             proof = partial.digests_from_sums(follower.parts.values(), follower.sums)
             return follower.parts, TransferReport(proof, 0, key_id=channel.key_id, transferred=carried)
-        tail = follower.catch_up(boundary)
         live = partial.residents(self._runtime.state)
         sums = partial.checksums(live.values(), boundary)
-        partial.send(channel, Head("tail" if tail else "behind", sums=sums))
+        partial.send(channel, Head("behind", sums=sums))
         head = partial.receive(channel)
         received = partial.receive_into(transport, head, live)
         parts = {name: live[name] for name in head.kept} | received
         proof = partial.digests_from_sums(
             parts.values(), sums | partial.checksums(received.values(), boundary)
         )
-        if head.about == "small":
-            parts |= {name: entry for name, entry in live.items() if partial.is_trained(entry)}
         partial.check_fit(parts, live)
         nbytes = sum(entry.nbytes for entry in received.values())
         return parts, TransferReport(proof, nbytes, key_id=channel.key_id, transferred=carried)
 
-    def _state(self, rank: int, boundary: int) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
-        runtime = self._runtime
-        source = self._sources[rank]
-        if rank == runtime.rank:
-            if self._parts.attempts.is_aborted:
-                return own_state(runtime, self._parts.attempts, boundary)
-            runtime.state.variables.look_closely()
-            fingerprint = runtime.state.fingerprint_entries()  # first: reading a loader may draw numbers
-            return [*fingerprint, *runtime.state.inventory(variables=True)], runtime.state.rng_entries
-        if rank in runtime.absent:
+    def _state(self, rank: int) -> tuple[list[StateEntry], Callable[[], list[StateEntry]]]:
+        state = self._runtime.state
+        if rank != self._runtime.rank:
             return self._parts.sharing.state_of(rank)
-        memory = self._parts.attempts.buddy_exchange
-        if rank != memory.peer_rank or (memory.sharded and not source.state_from):
-            raise StateError(
-                f"rank {runtime.rank} does not have the state of rank {rank} before step {boundary}"
-            )
-        return rebuild_peer_state(runtime, self._parts.attempts, boundary, source.mark)
+        state.variables.look_closely()
+        fingerprint = state.fingerprint_entries()  # first: reading a loader may draw numbers
+        return [*fingerprint, *state.inventory(variables=True)], state.rng_entries
 
 
 def _copy_snapshot(loaded: dict[str, StateEntry], state: RankState) -> dict[str, StateEntry]:
@@ -271,15 +243,16 @@ def _copy_snapshot(loaded: dict[str, StateEntry], state: RankState) -> dict[str,
     return partial.copy_into_live(loaded, live)
 
 
-def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:
-    """Raise `HandoverError` if this rank could not repeat the code between two steps with the others."""
-    if order.back_to and attempts.blocked_between and not attempts.adapter_repeats_step:
+def _check_stall(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:
+    """Raise `HandoverError` if this rank of a stalled job could not go on with the others."""
+    if not order.standing or order.me.role == "target":
+        return
+    if not (attempts.is_aborted or runtime.mailbox.blocked):
+        raise HandoverError(f"rank {runtime.rank} is not blocked: nothing to recover")
+    if order.back_to is None:
+        raise HandoverError(f"rank {runtime.rank} can only go back to a slot or a snapshot")
+    if attempts.is_held and order.back_to.step != runtime.step:
         raise HandoverError(
-            f"rank {runtime.rank} is blocked in a collective between two steps and cannot roll back"
-            " to a snapshot from there: requeue the job"
+            f"rank {runtime.rank} is blocked in a collective before step {runtime.step}, and cannot go back"
+            f" to step {order.back_to.step} from there: requeue the job"
         )
-    if order.standing and not order.back_to and attempts.is_aborted and attempts.must_go_back:
-        raise HandoverError(f"rank {runtime.rank} can only go back to a snapshot: {attempts.must_go_back}")
-    new_process = any(member.role == "target" for member in order.members)
-    if order.standing and new_process and not order.back_to and (why := attempts.unrepeatable_collectives()):
-        raise HandoverError(f"on rank {runtime.rank} {why}")

@@ -1,4 +1,4 @@
-"""The command `prove` at the rank, at the spare, and at the rank's donor.
+"""The command `prove` at the rank and at the spare.
 
 The spare first follows the rank like a hot standby, which spreads the copy of its state over several steps.
 Once it has all of it at one boundary, the rank records its next steps, and the spare computes them.
@@ -6,7 +6,6 @@ Once it has all of it at one boundary, the rank records its next steps, and the 
 
 import contextlib
 import functools
-import hashlib
 import queue
 import threading
 import time
@@ -24,20 +23,15 @@ from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
 from gridagent.train.proof.recorder import Recorder
 from gridagent.train.proof.replaying import ShadowStepRunner
-from gridagent.train.rank.inventory import VARIABLES, StateEntry, StateError, entry_bytes
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.leader import Leader
-from gridagent.train.replication.reconstruct import assemble, variable_doubts
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapper_optimizer
-from gridagent.train.transport import partial
 from gridagent.train.transport.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.pieces import TransferError
-from gridagent.train.variables.variables import describe
 from gridagent.wire.proof import Proof, Prove, delay_steps
-from gridagent.wire.protection import RecoveryMode
 
 PURPOSE = "proof"
 _POLL_S = 0.01
@@ -75,7 +69,6 @@ class Proofs:
         self._leading: _RankSide | None = None
         self._channels: dict[str, Channels] = {}
         self._expecting = threading.Condition()
-        self._rebuilt: dict[str, Proof] = {}  #: as a donor, by handover
         self.guard = ErrorBoundary("proof", self._stop_leading)
 
     # ------------------------------------------------------------------------------ the training thread
@@ -92,14 +85,7 @@ class Proofs:
         return leading is not None and (leading.recorder is None or leading.recorder.is_recording)
 
     def step_ended(self, loss: float | None) -> None:
-        """In a rank: go on with the copy or the recording, and answer a peer's check."""
-        buddy = self._attempts.buddy_exchange.store
-        if (
-            buddy
-            and (peer := buddy.peer_states.get(self._runtime.step))
-            and (check := peer.buddy_state.check)
-        ):
-            self._rebuilt = {check[""]: rebuild_peer(self._runtime, self._attempts)}
+        """In a rank: go on with the copy or the recording."""
         if (leading := self._leading) is None:
             return
         if leading.recorder is not None:
@@ -160,13 +146,6 @@ class Proofs:
         order = msgspec.convert(args, Prove)
         source, target = order.members
         until_s = time.monotonic() + _left_s(order)
-        if self._runtime.identity.session_id == order.donor:
-            self._wait(
-                lambda: order.handover in self._rebuilt or self._attempts.mode is RecoveryMode.SNAPSHOT, order
-            )
-            return wire.plain(
-                self._rebuilt.get(order.handover, Proof(no_replica="the rank sent no checksums"))
-            )
         channels = Channels(order.handover, order.members, until_s)
         command_progress.current().watch(lambda: command_progress.moved(channels.moved_bytes(source.rank)))
         is_target = self._runtime.identity.session_id == target.session
@@ -217,7 +196,7 @@ class Proofs:
         channel.send_value(why := self._obstacle())
         recorded_bytes, tries, is_wanted = 0, 0, not why
         if order.recovery:
-            runtime.at_boundary(functools.partial(self._check_recovery, order), order.ttl_s)
+            runtime.at_boundary(attempts.check_next_steps, order.ttl_s)
         if is_wanted:
             read = functools.partial(preview.rank_preview, runtime, self._feeds)
             preview.offer(channel, self._feeds, lambda more: read(with_variables=more))
@@ -229,26 +208,12 @@ class Proofs:
         proof = Proof(recorded_bytes=recorded_bytes, structure=self.structure)
         if not order.recovery:
             return proof
-        if why := attempts.why_it_goes_back():
-            return msgspec.structs.replace(proof, must_go_back=why)
         return msgspec.structs.replace(proof, no_recovery=why_no_recovery(attempts))
 
     def _obstacle(self) -> str:
         if hidden := wrapper_optimizer(self._runtime.state):
             return f"{hidden} is a wrapper around another optimizer: register the inner one"
         return "the job has shrunk" if self._runtime.absent else ""
-
-    def _check_recovery(self, order: Prove) -> None:
-        """Have the next steps checked for what prevents a repeat, and the buddy state by the donor."""
-        self._attempts.check_next_steps()
-        buddy = self._attempts.buddy_exchange.store
-        if buddy is None or not order.donor:
-            return
-
-        def check() -> dict[str, str]:
-            return {"": order.handover, **checksums(partial.live_inventory(self._runtime.state))}
-
-        buddy.check = check
 
     def _record(self, order: Prove, transport: Transport, delay: int) -> int:
         """Copy the state, record some steps, and return the recording's size."""
@@ -292,37 +257,6 @@ def _left_s(order: Prove) -> float:
     return command_progress.current().left_s(order.ttl_s) - _REPLY_SHARE * order.ttl_s
 
 
-def checksums(entries: list[StateEntry]) -> dict[str, str]:
-    """Return a checksum of each entry. The variables hold the same values, but not as the same bytes."""
-    sums = partial.checksums(entries, 0)
-    return {
-        entry.name: hashlib.sha256(
-            sums[entry.name].encode() if entry.name in sums else entry_bytes(entry)
-        ).hexdigest()[:16]
-        for entry in entries
-        if not entry.name.startswith(VARIABLES)
-    }
-
-
-def rebuild_peer(runtime: Runtime, attempts: Attempts) -> Proof:
-    """As its donor: rebuild the peer's state at this boundary, and compare it with its checksums."""
-    buddy = attempts.buddy_exchange.store
-    assert buddy is not None
-    peer = buddy.peer_states[runtime.step]
-    try:
-        rebuilt = checksums(assemble(runtime.state, attempts.window, buddy, peer)[0])
-    except StateError as error:
-        return Proof(no_replica=str(error))
-    wrong, doubtful = variable_doubts(buddy, peer)
-    if name := next(
-        (name for name, theirs in peer.buddy_state.check.items() if name and rebuilt.get(name) != theirs), ""
-    ):
-        return Proof(
-            no_replica=f"{name} differs from rank {runtime.rank}'s: turn on snapshots, or add a standby"
-        )
-    return Proof(no_replica="; ".join(map(describe, wrong[:1])), unverified=list(map(describe, doubtful)))
-
-
 def why_no_recovery(attempts: Attempts) -> str:
-    """Return why this rank could not repeat its step after a peer's death; "" if it could."""
-    return attempts.why_not_enabled or attempts.known_blocker
+    """Return why this rank could not go on after a peer's death; "" if it could."""
+    return attempts.why_not_enabled or attempts.loop_blocker

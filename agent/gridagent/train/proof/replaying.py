@@ -17,9 +17,9 @@ from gridagent.train.proof.player import Player, Recording
 from gridagent.train.rank.inventory import StateEntry, StateError
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.replication.follower import Follower
+from gridagent.train.state.small_state import SmallState
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import make_eval_reset
-from gridagent.train.step.undo import Window
 from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head
@@ -45,7 +45,7 @@ class _Pass:
     """A pass that is under way."""
 
     player: Player
-    window: Window
+    before: SmallState
     over: threading.Event = field(default_factory=threading.Event)
 
 
@@ -84,7 +84,7 @@ class ShadowStepRunner:
         if current.player.is_playing:
             return
         try:
-            current.window.restore()  # as a rank does when a peer has died
+            current.before.restore()
         except Exception as error:
             self._no_recovery = f"an aborted step cannot be undone: {type(error).__name__}: {error}"
         self._runtime.state.poison()
@@ -217,9 +217,9 @@ class ShadowStepRunner:
             }
             partial.install(state, settled | adopted, self._feeds.reopen)
             runtime.take_over(case.head.step)
-            (window := Window(state)).begin()
+            before = SmallState(state)
             player = Player(state, case.recording, case.head.step, order.steps, self.skipped_files)
-            self._pass = _Pass(player, window)
+            self._pass = _Pass(player, before)
             self._runtime.registry.tape = player
             FILE_GUARD.set_shadow_steps(True)
             self._attempts.before_step = make_eval_reset(state) if case.head.about else None

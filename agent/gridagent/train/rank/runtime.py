@@ -75,7 +75,6 @@ class Runtime:
         self.is_owner = not (spare or self.resuming)
         self.takeovers = 0
         self.doubts: list[str] = []  #: see `Protection`
-        self.repeats_effects = False  #: the dead process had already run the code after the last step
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.in_cutover = False  #: a handover's deadlines limit how long the training thread waits
         self.aborted = False  #: the training thread is blocked in an aborted step

@@ -165,18 +165,19 @@ def version_mark(tensor: Tensor) -> tuple[int, int]:
 def read_loaders(loaders: dict[str, Any]) -> dict[str, Packed]:
     """Read the loaders' positions. Raises `StateError`, and whatever their own code raises."""
     return {
-        name: _packed_entries(tree_entries(name, "other", loader.state_dict()))
+        name: packed_entries(tree_entries(name, "other", loader.state_dict()))
         for name, loader in loaders.items()
     }
 
 
 def packed(kept: SavedObject) -> Packed:
-    """Convert a saved object to the form used in buddy states and fingerprints."""
+    """Convert a saved object to the form in which it travels."""
     parts = [None if copy is None else Part.from_tensor(copy) for copy in kept.copies]
     return Packed(kept.packed, parts, kept.large_digests())
 
 
-def _packed_entries(entries: list[StateEntry]) -> Packed:
+def packed_entries(entries: list[StateEntry]) -> Packed:
+    """Convert the `tree_entries` of one object, with all its tensors."""
     plain, *rest = [entry.data for entry in entries]
     assert isinstance(plain, bytes)
     return Packed(plain, [Part.from_tensor(tensor) for tensor in rest if isinstance(tensor, Tensor)])

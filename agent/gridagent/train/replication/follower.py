@@ -21,6 +21,7 @@ from gridagent.train.rank.inventory import (
     received_tree,
 )
 from gridagent.train.rank.runtime import Runtime
+from gridagent.train.replication.standby_slots import StandbySlots
 from gridagent.train.state.optimizers import indexed, put_back_groups
 from gridagent.train.state.tensors import is_wrapper
 from gridagent.train.transport import partial
@@ -39,12 +40,10 @@ class Follower:
         self.parts: dict[str, StateEntry] = {}  #: the state at that boundary
         self.sums: dict[str, str] = {}  #: our own checksums at that boundary
         self._runtime, self._feeds, self._channel = runtime, feeds, transport.channel
-        self._update: tuple[str, dict[str, StateEntry]] | None = None  #: gradients that wait for their vote
+        self._slots = StandbySlots()
         self._gradients: dict[str, dict[str, StateEntry]] = {}  #: optimizer -> receive buffers
-        self._commits = 0  #: since that boundary
+        self._has_updated = False  #: since that boundary
         self._compared: tuple[dict[str, StateEntry], dict[str, str]] = ({}, {})
-        #: So far, one update per step has been the only change to parameters and moments.
-        self._updates_suffice = len(runtime.state.optimizers) == 1 and not runtime.state.engines
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-shadow", daemon=True)
         self._channel.settimeout(None)  # a rank may evaluate for an hour
@@ -60,30 +59,13 @@ class Follower:
         self.transport.close()
         self._thread.join()
 
-    @property
-    def voted(self) -> int:
-        """The first step whose vote is not known to have succeeded."""
-        return self.last_header.step + bool(self._commits)
-
     def has_state_at(self, boundary: int) -> bool:
         """Return whether the standby has the rank's whole state at `boundary`."""
-        return bool(self.last_header.digests) and self.last_header.step == boundary and not self._commits
+        return bool(self.last_header.digests) and self.last_header.step == boundary and not self._has_updated
 
-    def catch_up(self, boundary: int) -> bool:
-        """Apply a step in whose vote the rank died. Return whether parameters and moments are now right."""
-        if self.last_header.step != boundary - 1:
-            return False
-        if self._update is not None:
-            self._commit()
-        return self._can_catch_up
-
-    @property
-    def _can_catch_up(self) -> bool:
-        return (
-            bool(self.last_header.digests)
-            and self._updates_suffice
-            and self._commits + (self._update is not None) == 1
-        )
+    def slot(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, StateEntry]] | None:
+        """Return its own copy of a slot of the rank, if it has that one. Call `stop` first."""
+        return self._slots.get(wanted)
 
     def follow(self) -> Head:
         """Follow in the calling thread, and return the rank's farewell. Raises whatever ends that."""
@@ -114,13 +96,9 @@ class Follower:
         sums: dict[str, str] = {}
         match head.kind:
             case "update":
-                self._update = None  # left over from an aborted step
-                self._update = (
-                    head.about,
-                    partial.receive_into(self.transport, head, self._gradient_buffers(head)),
-                )
-            case "commit":
-                self._commit()
+                gradients = partial.receive_into(self.transport, head, self._gradient_buffers(head))
+                partial.send(self._channel, Head("done"))
+                self._update(head.about, gradients)
                 return
             case "compare":
                 live = partial.residents(self._runtime.state)
@@ -130,7 +108,13 @@ class Follower:
                 self._on_step_ended(head)
         partial.send(self._channel, Head("done", sums=sums))
         if head.kind == "ended" and head.digests:  # after the answer: the rank does not wait for this
+            self._keep_slot(head)
             self._feeds.follow(self.parts)
+
+    def _keep_slot(self, head: Head) -> None:
+        if head.slot_generation >= 0:
+            self._slots.keep(head, self.parts, self.sums)
+            self._set_status("hot")
 
     def _gradient_buffers(self, head: Head) -> dict[str, StateEntry]:
         """Return the gradients' receive buffers: laid out like their parameters, and reused every step."""
@@ -146,10 +130,8 @@ class Follower:
                 places[wanted.name] = StateEntry(wanted.name, wanted.category, buffer)
         return places
 
-    def _commit(self) -> None:
-        assert self._update is not None, "a vote follows its gradients"
-        (name, received), self._update = self._update, None
-        self._commits += 1
+    def _update(self, name: str, received: dict[str, StateEntry]) -> None:
+        self._has_updated = True
         if not self.parts:  # nothing is copied yet, and the rank may have added groups
             return
         optimizer = self._runtime.state.optimizers[name]
@@ -175,21 +157,19 @@ class Follower:
         # During the first copy there is no whole state yet that an interruption could spoil.
         receive = partial.receive_beside if self.last_header.digests else partial.receive_into
         received = receive(self.transport, head, live)
-        follows = bool(self.last_header.digests) and head.step == self.last_header.step + 1
-        if follows and (self._commits > 1 or any(map(partial.is_trained, received.values()))):
-            self._updates_suffice = False
         self.parts = {name: live[name] for name in head.kept} | received
         self.sums = sums | partial.checksums(received.values(), head.step)
         partial.check_fit(self.parts, live)
         self._runtime.state.apply_optimizers(self.parts)
         if head.digests and partial.digests_from_sums(self.parts.values(), self.sums) != head.digests:
             raise StateError(f"the standby's state before step {head.step} differs from what was sent")
-        self.last_header, self._commits, self._update = head, 0, None
-        if head.digests and self.status.state == "copying":
+        self.last_header = head
+        self._has_updated = False
+        if head.digests and self.status.state == "copying" and not self.status.standby:
             self._set_status("hot")
 
     def _set_status(self, state: str, why: str = "") -> None:
         step = self.last_header.step if self.last_header.digests else -1
-        self.status = replace(self.status, state=state, step=step, tail=self._can_catch_up, why=why)
+        self.status = replace(self.status, state=state, step=step, slots=self._slots.boundaries, why=why)
         self._runtime.send_hello()
         self.settled.set()

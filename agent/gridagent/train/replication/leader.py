@@ -1,8 +1,6 @@
 """The rank's end of a hot standby: keeps a spare (`follower.py`) equal to the rank while it trains.
 
-    update   before the vote: the gradients that an optimizer is about to use. Acknowledged on arrival,
-             so that no rank can apply a step that the standby could not
-    commit   the vote has succeeded: the standby steps its own optimizer, in parallel with ours
+    update   the gradients that an optimizer is about to use. The standby steps its own, in parallel
     compare  at the boundary: the standby replies with the checksums of its tensors
     ended    everything that differs, and all small state. Acknowledged once its digests match ours
 
@@ -35,6 +33,7 @@ from gridagent.train.transport import partial as parcel
 from gridagent.train.transport.encrypted import ChannelError
 from gridagent.train.transport.interface import Transport
 from gridagent.train.transport.partial import Head
+from gridagent.train.transport.splitting import Split
 
 _log = logging.getLogger("gridagent.train")
 #: The first copy is spread over `wire.COPY_STEPS` steps, with at least this many bytes in each.
@@ -48,7 +47,15 @@ _TIMED_STEPS_MIN, _TIMED_STEPS_MAX = 3, 20
 class Leader:
     """Runs in the training thread. `settled` is set once the standby is hot or dropped (`drop_reason`)."""
 
-    def __init__(self, runtime: Runtime, transport: Transport, broken: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        transport: Transport,
+        broken: Callable[[], bool],
+        slot_split: Callable[[], Split | None] | None = None,
+    ) -> None:
+        """`slot_split` is for a standby that stays: it returns the split of this boundary's slot, if any."""
+        self._slot_split = slot_split
         self.drop_reason = ""
         self.settled = threading.Event()
         self.last_header = Head("ended")  #: the header sent at the last boundary
@@ -61,7 +68,7 @@ class Leader:
         self._groups = self._runtime.registry.created
         self._waiting = _units(runtime.state)
         self._last_gradient: dict[int, tuple[int, int]] = {}  #: by parameter: its step and bytes
-        self._offered = self._stepping = ""  #: names of optimizers
+        self._is_stepping = False
         state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
         self._copy_bytes = max(_COPY_BYTES_MIN, -(-state_bytes // wire.COPY_STEPS))
         bytes_per_s = _TIMEOUT_DEVICE_BYTES_PER_S if device.current() else _TIMEOUT_BYTES_PER_S
@@ -73,11 +80,8 @@ class Leader:
         for name, optimizer in runtime.state.optimizers.items():
             offer = partial(self._offer, name)
             offer.__module__ = __name__  # so that the pre-flight does not take it for the script's hook
-            first = optimizer.register_step_pre_hook(offer)
-            hooks: Any = optimizer._optimizer_step_pre_hooks
-            hooks.move_to_end(first.id, last=False)  # before the vote
-            last = optimizer.register_step_pre_hook(self._commit)
-            self._hooks += [first, last, optimizer.register_step_post_hook(self._stepped)]
+            before = optimizer.register_step_pre_hook(offer)
+            self._hooks += [before, optimizer.register_step_post_hook(self._stepped)]
 
     def step_ended(self) -> None:
         """After a step, synchronise the standby's state as far as the first copy has come."""
@@ -100,14 +104,21 @@ class Leader:
             }
             digests = {} if uncopied else parcel.digests_from_sums(entries, ours)
             self.last_header = Head("ended", step, kept=sorted(kept), digests=digests)
-            self._send(self.last_header, [entry for entry in entries if entry.name not in kept])
-            if digests:
+            head = self._with_slot(self.last_header)
+            self._send(head, [entry for entry in entries if entry.name not in kept])
+            if digests and (self._slot_split is None or head.slot_generation >= 0):
                 self.settled.set()
         if was_hot:
             self._step_costs_s.append(self._spent_s)
         if len(self._step_costs_s) >= _TIMED_STEPS_MIN:
             self.timed.set()
         self._spent_s = 0.0
+
+    def _with_slot(self, head: Head) -> Head:
+        if self._slot_split is None or (split := self._slot_split()) is None:
+            return head
+        head = replace(head, slot_generation=self._runtime.generation, t_unix_s=time.time())
+        return replace(head, elsewhere=split.elsewhere, sharers=split.sharers)
 
     def measured(self) -> wire.Transferred:
         """Return what the standby has cost so far. Safe in any thread."""
@@ -143,9 +154,8 @@ class Leader:
             budget_bytes -= sum(self._waiting.pop(parameter).values())
 
     def _offer(self, name: str, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._offered = ""
         closure = kwargs.get("closure") or any(args[1:])
-        if self.drop_reason or self._stepping or closure or is_wrapped(optimizer) or self._broken():
+        if self.drop_reason or self._is_stepping or closure or is_wrapped(optimizer) or self._broken():
             return
         if self._members.get(name) != _count_members(optimizer):  # the standby learns of them at the boundary
             return
@@ -156,7 +166,7 @@ class Leader:
             entries = tree_entries("settings", "other", [plain_groups(optimizer), scaled])
             entries += self._gradients(optimizer)
             self._send(Head("update", self._runtime.step, name), entries)
-            self._offered = name
+            self._is_stepping = True  # a subclass's step() that calls its parent's runs the hooks once more
 
     def _gradients(self, optimizer: Any) -> Iterator[StateEntry]:
         for index, parameter in enumerate(indexed(optimizer)):
@@ -166,15 +176,8 @@ class Leader:
                 if id(parameter) not in self._waiting:
                     yield entry
 
-    def _commit(self, *_: Any) -> None:
-        if self._offered:
-            # A subclass's step() that calls its parent's runs the hooks once more.
-            self._stepping = self._offered
-            with self._drop_on_error():
-                parcel.send(self._channel, Head("commit"))
-
     def _stepped(self, *_: Any) -> None:
-        self._stepping = ""
+        self._is_stepping = False
 
     def _send(self, head: Head, entries: list[StateEntry]) -> None:
         """Send entries, and wait until the standby has them."""

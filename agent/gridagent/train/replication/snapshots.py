@@ -8,12 +8,13 @@ than K steps past a snapshot that survives the loss of a node.
 import contextlib
 import errno
 import logging
+import math
 import os
 import secrets
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from io import FileIO
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
@@ -31,27 +32,41 @@ from gridagent.train.rank.inventory import StateEntry, StateError, digests
 from gridagent.train.rank.own_saves import OwnSaves
 from gridagent.train.rank.provenance import provenance
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.replication.agreement import Proposal, SnapshotAgreement
+from gridagent.train.replication.agreement import Agreement, Proposal
 from gridagent.train.slots import slot_format
 from gridagent.train.slots.overlap import Overlap
 from gridagent.train.slots.taking import Slots
 from gridagent.train.state.hashes import HashMissing, known_hashes
 from gridagent.train.state.shares import SHARES, unpack_shares
-from gridagent.train.step.mode import ModeChoice, RankFacts, choose_mode, why_rank_votes
 from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.host_copy import HostCopy, TornError, on_host
 from gridagent.train.transport.partial import Head
 from gridagent.train.transport.splitting import Split
-from gridagent.wire.protection import SLOT, EscrowKey, RecoveryMode, SnapshotKey
+from gridagent.wire.protection import SLOT, EscrowKey, SnapshotKey
 
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
 _TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 50e6
+_ORDER_S = 2.0
 #: The agents that pass a snapshot on work about as much as the thread that stores it.
 _WORKERS = 2
 #: Until slots have their interval, the ranks meet again after so many steps.
 _SETTLING_STEPS = 8
+#: Without a budget, slots may take this share of the time, or so much of each step.
+_SLOT_SHARE, _SLOT_FREE_S = 0.006, 0.02
+#: A renewal of their basis finds what slots have missed. Unless snapshots do that, it may take this share.
+_RENEWAL_SHARE, _RENEWAL_S_MIN = 0.001, 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankNeeds:
+    """What the rest of a session asks of the meetings. See `Proposal`."""
+
+    can_meet: bool  #: only a rank with attempts survives a failed meeting
+    needs_each_step: bool
+    needs_whole: bool
+    waits_for_all: bool
 
 
 class FileFrames:
@@ -80,7 +95,10 @@ class Snapshots:
     """A session's snapshots. A failed snapshot is reported, and training continues."""
 
     def __init__(self, runtime: Runtime, meter: CostMeter, slots: Slots, overlap: Overlap) -> None:
-        self.replication: wire.Replication | None = None
+        #: For slots alone, from the rank's agent or from a handover. It holds until a controller gives one.
+        self.default_order: wire.Replication | None = None
+        self._order: wire.Replication | None = None
+        self._has_asked_for_order = False
         self.last_error = ""  #: why the last snapshot was not stored as configured
         self.own_saves = OwnSaves()
         self.slots = slots
@@ -89,123 +107,133 @@ class Snapshots:
         self._runtime, self._meter = runtime, meter
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
-        self._agreement = SnapshotAgreement(runtime)
-        self._facts: RankFacts | None = None  #: as of the last step
+        self._agreement: Agreement | None = None  #: None until the ranks meet
+        self._renew_s = 0.0  #: when the basis of the slots is due for renewal
         self._host_copy: HostCopy[StateEntry] | None = None
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
-        self._tried_generation = (
-            self._stored_generation
-        ) = -1  #: the generations of the last try and the last success
+        self._tried_generation = -1  #: of the last snapshot that all ranks began together
         #: An error is reported in `last_error`, and the next snapshot is tried all the same.
         self.guard = ErrorBoundary("snapshot", self._set_error, logs=False)
         self._meetings = ErrorBoundary("agreement on snapshots", self._leave_meetings)
 
     @property
+    def replication(self) -> wire.Replication | None:
+        """The order for the rank's slots and snapshots."""
+        return self._order or self.default_order
+
+    @property
     def are_taken(self) -> bool:
-        """Whether the job takes snapshots, and so may go back to one."""
-        return self.replication is not None
-
-    @property
-    def agreed_mode(self) -> RecoveryMode:
-        """The mode in which all ranks run their attempts. Each generation begins with `REPLICA`."""
-        agreed = self._agreed_choice()
-        return agreed.mode if agreed else RecoveryMode.REPLICA
-
-    @property
-    def choice(self) -> ModeChoice | None:
-        """How the job recovers now, and why; None until this process has ended a step as its rank."""
-        if (facts := self._facts) is None:
-            return None
-        if not facts.why_no_attempts and (agreed := self._agreed_choice()):
-            return agreed
-        replication = self.replication
-        return choose_mode(replication.cadence if replication else None, facts)
-
-    def _agreed_choice(self) -> ModeChoice | None:
-        agreement = self._agreement
-        return agreement.choice if agreement.generation == self._runtime.generation else None
+        """Whether the rank takes snapshots, besides any slots."""
+        return self._order is not None and bool(self._order.cadence.memory_steps)
 
     @property
     def is_budgeted(self) -> bool:
         """Whether the job's protection has a budget."""
-        return (replication := self.replication) is not None and replication.cadence.is_budgeted
+        return self._order is not None and self._order.cadence.is_budgeted
+
+    @property
+    def is_meeting(self) -> bool:
+        """Whether the rank waits for the others at a boundary."""
+        return self._agreement is not None and self._agreement.is_waiting
 
     @property
     def is_resting(self) -> bool:
         """Whether `step_ended` may be left out at this boundary, since it would do nothing."""
-        runtime, agreement = self._runtime, self._agreement
-        if self._facts is None or agreement.generation != runtime.generation:
-            return False
-        if not runtime.is_live:
-            return True
-        order = self.replication
-        only_meets = order is not None and order.cadence.goes_back and not self._meetings.failure
-        return only_meets and agreement.is_between_meetings
+        agreement = self._agreement
+        if agreement is None or agreement.generation != self._runtime.generation:
+            return not self._runtime.is_live
+        return not agreement.is_due and (self.is_budgeted or not self.are_taken)
 
     def replicate(self, args: dict[str, Any]) -> Any:
         """Handle the command `replicate`. Raises `LinkError`."""
         request = msgspec.convert(args, wire.Replication)
         if request.cadence.memory_steps:
             self._folder = _folder(self._runtime.agent, request.series)
-        has_slots_buddy = request.buddy and request.cadence.slot_share
-        node = self._runtime.agent.request("node", {}, _TIMEOUT_S)["node"] if has_slots_buddy else ""
+        elif self._order and self.are_taken and request.series == self._order.series:
+            return {}  # it only names a buddy, and has been overtaken. An end of snapshots has a new series
+        node = self._runtime.agent.request("node", {}, _TIMEOUT_S)["node"] if request.buddy else ""
         self.slots.sending.set_node(node)
-        self.replication = request if request.cadence.memory_steps else None
+        self._order = request
+        self._renew_s = 0.0  # stripes may need second holders now
         self._runtime.send_hello()
         return {}
 
-    def step_ended(self, facts: RankFacts, *, is_healthy: bool) -> None:
+    def step_ended(self, needs: RankNeeds, *, is_healthy: bool) -> None:
         """Meet the other ranks, and take a snapshot, if either is due. Runs in the training thread.
 
         Args:
-            facts: those about the rank's steps. Only a rank with attempts survives a failed meeting.
-            is_healthy: its loss is as usual. Otherwise the job may need the snapshots that it has.
+            needs: Those of the rank.
+            is_healthy: Its loss is as usual. Otherwise the job may need the snapshots that it has.
         """
-        runtime, replication = self._runtime, self.replication
-        self._facts = facts
-        if self._agreement.generation != runtime.generation:
-            self._agreement = SnapshotAgreement(runtime)
-            self.slots.begin_generation()
-        can_meet = not (facts.why_no_attempts or self._meetings.failure)
-        needs_meetings = can_meet and replication is not None and replication.cadence.is_budgeted
-        takes_part = needs_meetings or self._agreement.has_begun
-        with self._meetings:
-            if takes_part and self._agreement.is_due(replication.series if replication else ""):
-                self._meet(replication if needs_meetings else None, facts, is_healthy=is_healthy)
-        if replication is None or (needs_meetings and self._agreement.has_begun):
+        runtime, order = self._runtime, self._order
+        if needs.can_meet:
+            if self._agreement is None or self._agreement.generation != runtime.generation:
+                self._agreement = Agreement(runtime)
+                self.slots.begin_generation()
+            if self._agreement.is_due:
+                with self._meetings:
+                    self._meet(self._agreement, needs, is_healthy=is_healthy)
+        if order is None or not order.cadence.memory_steps or (needs.can_meet and order.cadence.is_budgeted):
             return
-        if is_healthy and not runtime.step % replication.cadence.memory_steps:
+        if is_healthy and not runtime.step % order.cadence.memory_steps:
             self.wait_for_copy()
-            self._take(replication, is_agreed=False)
+            self._take(order, None)
 
-    def _meet(self, replication: wire.Replication | None, facts: RankFacts, *, is_healthy: bool) -> None:
-        runtime = self._runtime
-        cadence = replication.cadence if replication else None
-        own = Proposal(False, False, runtime.step + self._agreement.quiet_steps())
-        if replication is not None:
-            with self.guard:  # the others wait for this rank, even if it has nothing to propose
-                every = replication.cadence.memory_steps
-                # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
-                is_due = is_healthy and (
-                    self._tried_generation != runtime.generation or not runtime.step % every
-                )
-                if is_due:  # so all have stored the last one before anybody drops the one before
-                    self.wait_for_copy()
-                facts = replace(
-                    facts, has_snapshot=self._stored_generation == runtime.generation and not self.last_error
-                )
-                next_step = min(own.next_step, (runtime.step // every + 1) * every)
-                own = Proposal(is_due, not why_rank_votes(cadence, facts), next_step)
-                own = self._with_wishes(own) if is_healthy else own
-                own = self._with_slots(own, replication.cadence)
-        if (agreed := self._agreement.meet(own)) is None:
+    def leave_boundary(self) -> None:
+        """Wait for the other ranks if they have agreed to. A death is then noticed within the attempt."""
+        if (agreement := self._agreement) is not None and agreement.agreed.waits_for_all:
+            with self._meetings:
+                agreement.wait_for_all()
+
+    def _meet(self, agreement: Agreement, needs: RankNeeds, *, is_healthy: bool) -> None:
+        order = self._order
+        own = Proposal(
+            next_step=self._runtime.step + agreement.quiet_steps(),
+            token=secrets.randbits(62),
+            needs_each_step=needs.needs_each_step,
+            needs_whole=needs.needs_whole,
+            waits_for_all=needs.waits_for_all,
+            has_recorded=agreement.has_recorded,
+        )
+        with self.guard:  # the others wait for this rank, even if it has nothing to propose
+            if order is not None and order.cadence.is_budgeted:
+                own = self._with_snapshots(own, order.cadence, is_healthy=is_healthy)
+            own = self._with_slots(own, order.cadence if order else wire.Cadence(), is_healthy=is_healthy)
+        if (agreed := agreement.meet(own)) is None:
             return
-        self._agreement.choice = choose_mode(cadence, facts, do_all_agree=agreed.goes_back)
-        self.slots.follow_agreement(agreed.slot_steps)
-        self.slots.sending.follow_agreement(agreed.sent_steps, agreed.slot_steps)
-        if agreed.takes_snapshot and replication is not None:
-            self._take(replication, is_agreed=True)
+        if self.replication is None:
+            self._ask_for_default_order(agreed.token)
+        slot_steps = (1 if agreed.needs_each_step else agreed.slot_steps) if agreed.takes_slots else 0
+        if order and 0 < order.cadence.memory_steps <= slot_steps and not agreed.needs_each_step:
+            slot_steps = 0  # snapshots are as frequent
+        self.slots.follow_agreement(slot_steps)
+        self.slots.sending.follow_agreement(agreed.sent_steps if agreed.sends_slots else 0, slot_steps)
+        if agreed.takes_snapshot and order is not None:
+            self._take(order, agreement)
+        elif agreed.renews and agreed.takes_slots:
+            self._renew_basis(agreement)
+
+    def _ask_for_default_order(self, token: int) -> None:
+        self._has_asked_for_order = True
+        with contextlib.suppress(LinkError):  # the next meeting tries again
+            answer = self._runtime.agent.request("slot_order", {"token": token}, _ORDER_S)
+            self.default_order = msgspec.convert(answer, wire.Replication)
+            self._runtime.send_hello()
+
+    def _with_snapshots(self, own: Proposal, cadence: wire.Cadence, *, is_healthy: bool) -> Proposal:
+        """Add the snapshot that is due, and the boundary of the next."""
+        step, every = self._runtime.step, cadence.memory_steps
+        # A new generation has ranks on other nodes, and the ranks' costs are not measured yet.
+        is_first = self._tried_generation != self._runtime.generation
+        is_due = is_healthy and (is_first or not step % every)
+        if is_due:  # so all have stored the last one before anybody drops the one before
+            self.wait_for_copy()
+        next_step = min(own.next_step, (step // every + 1) * every)
+        if is_first:  # another rank may not have its order yet
+            next_step = min(next_step, step + _SETTLING_STEPS)
+        own = replace(own, is_due=is_due, next_step=next_step)
+        return self._with_wishes(own) if is_healthy else own
 
     def _with_wishes(self, own: Proposal) -> Proposal:
         """Add the wish for a snapshot out of turn, and for a meeting after the script's next save.
@@ -220,15 +248,22 @@ class Snapshots:
         soon = step + 1 if asks and not is_ready else self.own_saves.boundary_after_next(step)
         return replace(own, is_ready=is_ready, asks=asks, next_step=min(own.next_step, soon or own.next_step))
 
-    def _with_slots(self, own: Proposal, cadence: wire.Cadence) -> Proposal:
-        """Add the steps between slots, and the wish for the snapshot that they follow."""
-        slots = self.slots
-        steps = slots.wanted_steps(cadence.slot_share, self._meter.usual_step_s)
-        if not 0 < steps < cadence.memory_steps:
+    def _with_slots(self, own: Proposal, cadence: wire.Cadence, *, is_healthy: bool) -> Proposal:
+        """Add the steps between slots, and the wish for a new basis."""
+        slots, step_s = self.slots, self._meter.usual_step_s
+        free_s = 0.0 if cadence.slot_share else _SLOT_FREE_S
+        cadence = msgspec.structs.replace(cadence, slot_share=cadence.slot_share or _SLOT_SHARE)
+        is_refused = self.replication is None and self._has_asked_for_order
+        if is_refused or not (steps := slots.wanted_steps(cadence.slot_share, step_s, free_s)):
             return own
-        own = replace(own, slot_steps=steps, asks=own.asks or bool(slots.steps and slots.asks_for_basis()))
-        own = replace(own, sent_steps=slots.wanted_sent_steps(cadence, self._meter.usual_step_s))
-        if slots.is_settling:
+        sent_steps = slots.wanted_sent_steps(cadence, step_s)
+        own = replace(own, takes_slots=True, slot_steps=steps)
+        own = replace(own, sends_slots=bool(sent_steps), sent_steps=sent_steps)
+        if 0 < cadence.memory_steps <= steps and not own.needs_each_step:
+            return own
+        is_stale = time.monotonic() >= self._renew_s
+        own = replace(own, renews=is_healthy and (slots.asks_for_basis() or is_stale))
+        if slots.is_settling or own.renews:
             return replace(own, next_step=min(own.next_step, self._runtime.step + _SETTLING_STEPS))
         return own
 
@@ -237,39 +272,71 @@ class Snapshots:
         self.slots.step_aborted()
 
     def _leave_meetings(self, why: str) -> None:
-        """Abort the next step on all ranks, since they may be waiting for this one in a meeting.
-
-        In later generations this rank stays away, so that the job keeps its votes.
-        """
+        """Stall all ranks, since they may be waiting for this one in a meeting."""
         self._runtime.registry.tolerate_failures().fail(
             f"the meeting before step {self._runtime.step}: {why}"
         )
 
-    def _take(self, replication: wire.Replication, *, is_agreed: bool) -> None:
-        """Begin a snapshot. If it `is_agreed`, all ranks call this together."""
-        runtime = self._runtime
+    def _renew_basis(self, agreement: Agreement) -> None:
+        """Give the slots a new basis, without a snapshot. All ranks call this together."""
         began_s = time.monotonic()
         self.slots.suspend()
+        entries, checksums_by_rank = self._read_state(agreement, self.slots.guard)
+        if entries is not None:
+            self._give_basis(entries, checksums_by_rank, began_s)
+
+    def _read_state(
+        self, agreement: Agreement | None, guard: ErrorBoundary
+    ) -> tuple[list[StateEntry] | None, list[list[int]]]:
+        """Return the rank's whole state, or None after an error; and by rank, what decides on its split.
+
+        That is each rank's checksums, and then its node. With an `agreement`, all ranks call this together.
+        """
+        may_split = agreement is not None and not (agreement.agreed.needs_whole or self._runtime.absent)
+        entries: list[StateEntry] | None = None
+        checksums = [secrets.randbits(63) for _ in splitting.CATEGORIES]  # equal to nobody's
+        with guard:
+            live = self._live_entries()
+            if may_split:
+                checksums = splitting.checksums(live)
+            entries = live
+        if agreement is None or not may_split:
+            return entries, []
+        checksums_by_rank = agreement.gather([*checksums, self.slots.sending.node_number])
+        # Without them, the other ranks may count on a part that this one would not store.
+        return entries if checksums_by_rank else None, checksums_by_rank
+
+    def _give_basis(
+        self, entries: list[StateEntry], checksums_by_rank: list[list[int]], began_s: float
+    ) -> None:
+        runtime, order = self._runtime, self.replication
+        if order is None or not self.slots.steps:
+            return
+        by_rank = dict(enumerate(checksums_by_rank))
+        nodes = {rank: numbers[-1] for rank, numbers in by_rank.items()}
+        with self.slots.guard:
+            stripes = splitting.split_for_slots(entries, runtime.rank, by_rank, nodes)
+            taken = wire.Snapshot(order.series, runtime.rank, runtime.generation, runtime.step)
+            self.slots.take_basis(taken, entries, stripes, provenance(runtime.identity))
+        apart_s = max(_RENEWAL_S_MIN, (time.monotonic() - began_s) / _RENEWAL_SHARE)
+        self._renew_s = math.inf if self.is_budgeted else began_s + apart_s
+
+    def _take(self, replication: wire.Replication, agreement: Agreement | None) -> None:
+        """Begin a snapshot. With an `agreement`, all ranks call this, and renew their slots' basis."""
+        runtime = self._runtime
+        began_s = time.monotonic()
         self.own_saves.note_caught_up(began_s)
         self._meter.snapshot_began()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.generation, runtime.step)
-        if is_agreed:
+        if agreement is not None:
             self._tried_generation = runtime.generation
-        may_split = is_agreed and not runtime.absent
+            self.slots.suspend()
         making_room = threading.Thread(target=self._make_room, args=(taken,), daemon=True)
         self._pause = Stopwatch()
-        entries: list[StateEntry] | None = None
-        checksums = [secrets.randbits(63) for _ in splitting.CATEGORIES]  # equal to nobody's
         with self._pause:
             with self.guard:
                 making_room.start()
-                live = self._live_entries()
-                if may_split:
-                    checksums = splitting.checksums(live)
-                entries = live
-            # The checksums of each rank, and then its node.
-            checksums.append(self.slots.sending.node_number)
-            checksums_by_rank = self._agreement.gather(checksums) if may_split else []
+            entries, checksums_by_rank = self._read_state(agreement, self.guard)
         if entries is None:
             return
 
@@ -280,8 +347,6 @@ class Snapshots:
             copy.is_done.set()  # also after an error, since the next update waits for it
 
         with self.guard:
-            if may_split and not checksums_by_rank:  # the other ranks may count on this one's part
-                raise StateError("a rank was lost as the snapshot began")
             with self._pause:
                 copy, split = self._copy_own_part(entries, checksums_by_rank)
             storing = threading.Thread(
@@ -291,21 +356,15 @@ class Snapshots:
             # Only now, since the next update would wait forever for a thread that has not started.
             self._host_copy = copy
             self._storing = storing
-            if self.slots.steps:
-                with self._pause:
-                    by_rank = dict(enumerate(checksums_by_rank))
-                    nodes = {rank: numbers[-1] for rank, numbers in by_rank.items()}
-                    stripes = splitting.split_for_slots(entries, runtime.rank, by_rank, nodes)
-                    self.slots.take_basis(taken, entries, stripes, provenance(runtime.identity))
+        if agreement is not None:
+            with self._pause:
+                self._give_basis(entries, checksums_by_rank, began_s)
 
     def _live_entries(self) -> list[StateEntry]:
         state = self._runtime.state
         self._runtime.written_files.look()
         file_ends = self._runtime.written_files.save()
-        if self.agreed_mode is RecoveryMode.SNAPSHOT:  # the steps have not looked
-            state.variables.find_all_changes()
-        else:
-            state.variables.note_hidden_writes()
+        state.variables.find_all_changes()
         return [*partial.saved_inventory(state), *file_ends]
 
     def _copy_own_part(
@@ -330,7 +389,7 @@ class Snapshots:
 
     def before_update(self) -> None:
         """Wait for the last snapshot, unless it may overlap further steps."""
-        if self._storing is not None and not ((order := self.replication) and order.cadence.overlaps):
+        if self._storing is not None and not ((order := self._order) and order.cadence.overlaps):
             with self.guard:
                 self.wait_for_copy()
 
@@ -374,7 +433,6 @@ class Snapshots:
                 self._overlap.rule_out()
             self._set_error(str(error))
             return
-        self._stored_generation = taken.epoch
         self._set_error("")
         copy_s = time.monotonic() - began_s
         pause_s = min(copy_s, self._pause.total_s) if order.cadence.overlaps else copy_s
@@ -398,7 +456,8 @@ class Snapshots:
                     head, entries = read(self._decrypting(file), wanted, claim)
             stored = unpack_shares(entries[SHARES].data if SHARES in entries else None)
             # A new process checks its shares once it has installed them.
-            if self._runtime.is_owner and stored.keys() != self._runtime.state.shares.ended.keys():
+            is_own = self._runtime.is_owner and wanted.rank == self._runtime.rank
+            if is_own and stored.keys() != self._runtime.state.shares.ended.keys():
                 raise StateError("the job has shrunk or grown since: choose a later step")
             return head, entries
         except (OSError, StateError, CheckpointError, LinkError) as error:
@@ -414,7 +473,7 @@ class Snapshots:
 
     def _decrypting(self, file: BinaryIO) -> BinaryIO:
         if (header := snapshot_file.read_header(file)) is None:
-            if self.replication and self.replication.is_signed:
+            if self._order and self._order.is_signed:
                 raise CheckpointError("it is not encrypted, so this job has not written it")
             return file
         key = self._keys.key_of(header) or bytes.fromhex(

@@ -4,7 +4,6 @@ import hashlib
 import os
 import statistics
 import sys
-import time
 from collections.abc import Iterator, Sequence
 
 from gridagent import wire
@@ -19,20 +18,13 @@ from gridagent.train.proof.proving import Proofs
 from gridagent.train.rank.inventory import CATEGORIES, StateError, inventory_digest
 from gridagent.train.rank.numerics import is_autotuned, unverified_numerics
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.replication.reconstruct import donor_blocker, variable_doubts
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.step.mode import ModeChoice
 from gridagent.train.step.rebalance import Rebalancer
+from gridagent.train.step.ring import ring_of
 from gridagent.train.transport.negotiation import job_backend
 from gridagent.train.variables import variables
-from gridagent.train.variables.records import Stuck
 from gridagent.wire.protection import RecoveryMode, mode_phrase
-
-_NOT_FINAL = (
-    "rank {rank} did not report the end of its last step: variables that the script changes after the"
-    " optimizer's"
-    " step are taken from another rank, or are a step old"
-)
 
 _REPLACED = (
     "the script has added, removed or reshaped {name} during training. A spare builds the model of the first"
@@ -59,10 +51,6 @@ def describe(
         if runtime.is_live and (foreign := registry.foreign_group()):
             text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
-        if parts.attempts.is_aborted and (why := donor_blocker(runtime, parts.attempts)):
-            blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
-        if parts.attempts.is_aborted and (why := parts.attempts.unrepeatable_collectives()):
-            blockers.append(wire.Blocker(code="called-before", text=why, fatal=True))
         entries = runtime.state.inventory(loaders=runtime.is_owner)
         inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
         replaced = runtime.state.replaced_tensor()
@@ -125,26 +113,14 @@ def describe(
 
 def _variable_findings(parts: SessionParts) -> tuple[list[wire.Blocker], list[str]]:
     """Return the variables with which a new process trains differently, and those with which it may."""
-    state, buddy = parts.runtime.state, parts.attempts.buddy_exchange.store
-    wrong, doubts = list[Stuck](), list[str]()
+    state = parts.runtime.state
     if not parts.attempts.is_aborted:
         state.variables.look_closely()
     stuck = state.variables.stuck
-    if parts.attempts.is_aborted and buddy and (peer := buddy.peer_states.get(parts.runtime.step)):
-        wrong, doubtful = variable_doubts(buddy, peer)
-        why = f"it {variables.HIDDEN_WRITE}"
-        wrong += [Stuck(name, why) for name in parts.attempts.unsent_writes]
-        if not parts.attempts.must_go_back:  # a snapshot has them
-            doubtful += [Stuck(name, why) for name in parts.attempts.writes_that_peer_may_lack()]
-        stuck = list(dict.fromkeys([*stuck, *doubtful]))
-        if not peer.buddy_state.final:
-            doubts.append(_NOT_FINAL.format(rank=parts.attempts.buddy_exchange.peer_rank))
-    found = [(wire.VARIABLES_LOST, one) for one in wrong[: variables.MISSED_MAX]]
-    found += [("unregistered-state", one) for one in stuck if state.is_training_data(one)]
-    doubts += [variables.describe(one) for one in stuck if not state.is_training_data(one)][
-        : variables.MISSED_MAX
-    ]
-    return [wire.Blocker(code=code, text=variables.describe(one), fatal=False) for code, one in found], doubts
+    found = [variables.describe(one) for one in stuck if state.is_training_data(one)]
+    doubts = [variables.describe(one) for one in stuck if not state.is_training_data(one)]
+    blockers = [wire.Blocker(code="unregistered-state", text=text, fatal=False) for text in found]
+    return blockers, doubts[: variables.MISSED_MAX]
 
 
 def _device_blockers(runtime: Runtime) -> Iterator[wire.Blocker]:
@@ -187,23 +163,17 @@ class StructureWatch:
             self._runtime.send_hello()
 
 
-#: Each recovery changes the mode for some steps. The log names an earlier mode again only once it lasts.
-_LASTING_S = 60.0
-
-
 class ModeWatch:
     """Tells the agent, and the job's log, when the mode of recovery is first known or has changed.
 
     Args:
-        is_replacement: The rank's earlier process has spoken, so this one names only votes that last.
+        is_replacement: The rank's earlier process has spoken, so this one names only what is worse.
     """
 
     def __init__(self, runtime: Runtime, *, is_replacement: bool) -> None:
+        self.choice: ModeChoice | None = None  #: None until this process has ended a step as its rank
         self._runtime = runtime
-        self._last: ModeChoice | None = None
-        #: The modes that the log has named, the newest last.
-        self._printed = [RecoveryMode.REPLICA, RecoveryMode.SNAPSHOT] if is_replacement else []
-        self._due_s = 0.0
+        self._printed = RecoveryMode.SNAPSHOT if is_replacement else None
         self._has_named_slots = is_replacement
 
     def name_slots(self, steps: int) -> None:
@@ -213,19 +183,15 @@ class ModeWatch:
             often = "every step" if steps == 1 else f"every {steps} steps"
             print_notice(f"each rank keeps a slot in memory after {often}, and a kill goes back to that")
 
-    def step_ended(self, choice: ModeChoice | None, *, speaks_for_job: bool) -> None:
+    def step_ended(self, choice: ModeChoice, *, speaks_for_job: bool) -> None:
         """Report `choice` if it is new. Only the rank that `speaks_for_job` prints it."""
-        if choice is None:
-            return
-        if choice != self._last:
-            if self._last is None or self._last.mode is not choice.mode:
-                self._due_s = time.monotonic() + (_LASTING_S if choice.mode in self._printed else 0.0)
-            self._last = choice
+        if choice != self.choice:
+            self.choice = choice
             self._runtime.send_hello()
-        if speaks_for_job and self._printed[-1:] != [choice.mode] and time.monotonic() >= self._due_s:
+        if speaks_for_job and self._printed is not choice.mode:
             since = "from now on, " if self._printed else ""
-            self._printed = [*(mode for mode in self._printed if mode is not choice.mode), choice.mode]
-            print_notice(f"{since}if a rank dies, {mode_phrase(choice.mode)} ({choice.reason})")
+            self._printed = choice.mode
+            print_notice(f"{since}if a rank dies, {mode_phrase(choice.mode, choice.reason)}")
 
 
 def structure_of(runtime: Runtime) -> str:
@@ -241,17 +207,13 @@ def structure_of(runtime: Runtime) -> str:
     return hashlib.sha256(ascii(parts).encode()).hexdigest()[:12]
 
 
-def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
+def build_hello(
+    parts: SessionParts, choice: ModeChoice | None, *, portion: int, diverged: str, is_sharded: bool
+) -> wire.Hello:
     """Return the first frame to the agent, also after a reconnect."""
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.standbys.follower
-    # A rank that is applying a last step before its recovery counts as blocked.
-    blocked = attempts.is_aborted or (attempts.broken and runtime.mailbox.stop_at >= 0)
-    choice = parts.snapshots.choice
-    mode = choice.mode if choice else None
-    # A rank that relies on snapshots may lack its peer's state, but has the recording that a spare needs.
-    relies_on_snapshots = RecoveryMode.SNAPSHOT in (attempts.mode, mode)
-    ward = attempts.buddy_exchange.ring.peer if relies_on_snapshots else attempts.buddy_exchange.peer_rank
+    ring = ring_of(runtime)
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
         session=runtime.identity.session_id,
@@ -265,13 +227,13 @@ def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
         environment=runtime.identity.environment,
         program=runtime.identity.program,
         roots=runtime.identity.roots,
-        state="frozen" if runtime.frozen else "standing" if blocked else "training",
-        ward=ward if blocked else -1,
+        state="frozen" if runtime.frozen else "standing" if attempts.is_aborted else "training",
+        ward=ring.peer if attempts.is_aborted else -1,
         protection=wire.Protection(
             level=runtime.level,
             attempts=attempts.enabled,
-            buddy=attempts.buddy_exchange.ring.buddy if runtime.is_live else -1,
-            sharded=attempts.buddy_exchange.sharded,
+            buddy=ring.buddy if runtime.is_live else -1,
+            sharded=is_sharded,
             shrinks=parts.sharing.possible,
             absent=runtime.absent,
             adopted=parts.sharing.ranks,
@@ -298,13 +260,11 @@ def build_hello(parts: SessionParts, portion: int, diverged: str) -> wire.Hello:
             bad_loss=parts.losses.bad_loss,
             diverged=diverged,
             skips=runtime.skips,
-            must_go_back=attempts.must_go_back if attempts.is_aborted else "",
-            mode=mode.value if mode else "",
+            is_held=attempts.is_aborted and attempts.is_held,
+            mode=choice.mode.value if choice else "",
             mode_reason=choice.reason if choice else "",
             slot_steps=parts.snapshots.slots.working_steps,
             why_no_slots=parts.snapshots.slots.why_not,
-            goes_back=mode is RecoveryMode.SNAPSHOT,
-            aborted_step=attempts.probe.compared,
             costs=parts.meter.costs,
             doubts=runtime.doubts,
         ),

@@ -11,6 +11,8 @@ from gridagent.train.slots.slot_ring import SlotLayout
 
 #: Up to this size, a slot without its doubled entries counts as a record, and each one is sent.
 _RECORD_BYTES_MAX = 4 << 20
+#: The agent may not see slots that follow each other more closely before they are overwritten.
+_APART_S_MIN = 0.05
 #: Anything larger may keep the link busy for this share of the time. The job's collectives need it too.
 _LINK_SHARE = 0.1
 #: Without an idle core, sending it may take this part of what the budget gives to slots.
@@ -68,12 +70,12 @@ class Sending:
             return max(1, self._steps)
         cost = self._cost()
         if _is_record(slots[1]):  # its `cost_s` counts as the slot's own
-            apart_s = cost.link_s
+            apart_s = max(cost.link_s, _APART_S_MIN)
         else:
             paid_s = 0.0 if has_idle_core else cost.processor_s / (_BUDGET_PART * share)
             apart_s = max(cost.link_s / _LINK_SHARE, paid_s)
         steps = max(1, math.ceil(apart_s / step_s))
-        if steps >= snapshot_steps:
+        if 0 < snapshot_steps <= steps:
             return 0
         is_close = max(self._slot_steps, self._steps / 2) < steps <= self._steps
         return self._steps if is_close else steps

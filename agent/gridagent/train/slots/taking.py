@@ -40,6 +40,8 @@ from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.splitting import Split
 
 _AGENT_S = 10.0
+#: Training waits this long for small slots to be allocated.
+_AWAITED_BYTES_MAX, _AWAITED_S = 256 << 20, 1.0
 #: The first write to each slot maps its pages, and is not counted.
 _UNCOUNTED, _COSTS_MIN, _COSTS_KEPT = 3, 3, 15
 #: The interval is changed only once it is off by more than this factor.
@@ -48,6 +50,8 @@ _DRIFT = 1.25
 _ASKS_MAX = 6
 #: A state that keeps changing in ways that only a close look finds gets no slots.
 _MISSES_MAX = 4
+#: In the first steps of a process, close looks find what its script changes at all.
+_DISCOVERY_STEPS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,7 @@ class Slots:
         self._changing: set[str] = set()  #: the untrained parameters that the script has written to
         self._known_misses = runtime.state.variables.misses
         self._misses = 0
+        self._first_step = -1  #: of the first basis
         self._asks = 0
         self._written = 0
         self._write_s = 0.0  #: what the last slot has cost the training thread at its boundary
@@ -97,14 +102,23 @@ class Slots:
         """Whether this rank is about to get a basis, or to know what a slot costs."""
         return self.asks_for_basis() or (self._basis is not None and not self.cost_s)
 
-    def wanted_steps(self, share: float, step_s: float) -> int:
-        """Return the fewest steps between slots that this share of the time pays for; 0: it takes none."""
+    def split_of_each_step(self) -> Split | None:
+        """Return what the slots leave to other ranks; None unless every step gets one."""
+        if self.steps != 1 or self._basis is None or self._ring is None:
+            return None
+        return Split(self._ring.layout.common.sharers, self._ring.layout.common.elsewhere)
+
+    def wanted_steps(self, share: float, step_s: float, free_s: float = 0.0) -> int:
+        """Return the fewest steps between slots that this share of the time pays for; 0: it takes none.
+
+        They may take `free_s` of each step in any case.
+        """
         if not share or self.why_not:
             return 0
         if not (self.cost_s and step_s):
             return max(1, self.steps)
         costs = self._meter.costs
-        allowed_s = max(share * step_s - costs.step_s - costs.guards_s, share * step_s / 2)
+        allowed_s = max(share * step_s - costs.step_s - costs.guards_s, share * step_s / 2, free_s)
         steps = self.cost_s / allowed_s
         if self.steps and (self.steps - 1) / _DRIFT < steps <= self.steps * _DRIFT:
             return self.steps
@@ -151,6 +165,7 @@ class Slots:
             return  # the agent may be frozen
         with self.guard:
             self._settle()
+            self._first_step = taken.step if self._first_step < 0 else self._first_step
             state = self._runtime.state
             self._clear_if_missed()
             residents = [entry for entry in entries if _is_in_table(entry)]
@@ -208,6 +223,8 @@ class Slots:
         self._connection = self._runtime.agent.connections
         self._allocating = threading.Thread(target=allocate, name="gridagent-slots", daemon=True)
         self._allocating.start()
+        if layout.size_bytes <= _AWAITED_BYTES_MAX:  # so that this boundary has a slot already
+            self._allocating.join(_AWAITED_S)
 
     # ------------------------------------------------------------------------------- in each step
 
@@ -293,7 +310,7 @@ class Slots:
         misses = self._runtime.state.variables.misses
         if misses != self._known_misses and self._ring is not None and self._written:
             self._ring.clear()
-            self._misses += 1
+            self._misses += self._runtime.step > self._first_step + _DISCOVERY_STEPS
             if self._misses >= _MISSES_MAX:
                 raise StateError("the script keeps changing its variables in ways that slots miss")
         self._known_misses = misses

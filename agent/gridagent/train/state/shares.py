@@ -1,6 +1,6 @@
 """The shares that a process has adopted from absent ranks, as part of its own state.
 
-They are plain bytes, so whatever copies a rank's state carries them: buddy state, swaps, standbys, snapshots.
+They are plain bytes, so whatever copies a rank's state carries them: swaps, standbys, slots, snapshots.
 """
 
 import msgspec

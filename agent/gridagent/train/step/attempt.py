@@ -1,25 +1,18 @@
-"""A repeatable training step: `with session.attempt():` encloses all the work on one batch.
+"""A step that can be aborted: `with session.attempt():` encloses all the work on one batch.
 
-If a peer dies, the step is aborted on all ranks, and each rank blocks until its process groups are rebuilt.
-It then repeats the step or, if some rank has already applied the step, applies it too. A *vote* decides
-between the two: each rank enters the vote once per step, when its gradients are complete and before anything
-is applied.
-
-A step may have several batches. Its *window* begins with the first batch after `end_step`, and a repeated
-step starts from the state that was saved there.
-
-Voting and saving cost time in every step. A job with snapshots can do without both: a death then takes all
-its ranks back to a snapshot. The same happens after a death in a step that cannot be undone. `mode.py`
-chooses between these ways, and `strategies.py` has the work in which they differ.
+If a peer dies, each rank leaves its step wherever it notices, and blocks until its process groups are
+rebuilt. All ranks then go back to the same slot or snapshot. So a step keeps nothing for its own repeat.
 """
 
+import enum
 import functools
 import logging
 from collections.abc import Callable
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Protocol
 
-from gridagent.train.collectives.failures import FailureHandler, StepAborted
-from gridagent.train.common import trace
+from gridagent.train.collectives.failures import CollectiveError, FailureHandler, StepAborted
+from gridagent.train.common import device, trace
 from gridagent.train.common.costs import Stopwatch
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
@@ -27,116 +20,103 @@ from gridagent.train.data.passes import Passes
 from gridagent.train.errors import SessionError
 from gridagent.train.injected import FILE_GUARD
 from gridagent.train.rank.exit import requeue
-from gridagent.train.rank.inventory import StateError
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.step.batches import StepBatches
+from gridagent.train.state.small_state import GradientReset
 from gridagent.train.step.between_steps import CollectiveLog
-from gridagent.train.step.buddy_exchange import BuddyExchange
 from gridagent.train.step.ddp import can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
 from gridagent.train.step.hooks import StepHooks
-from gridagent.train.step.probe import GradientProbe
-from gridagent.train.step.progress import Stage, StepProgress
-from gridagent.train.step.script_checks import CallsBetweenSteps, FirstStepsCheck, LoopCheck, RerunGuard
+from gridagent.train.step.script_checks import CallsBetweenSteps, LoopCheck, StrayLoaders
 from gridagent.train.step.stall import Stall
-from gridagent.train.step.strategies import (
-    VOTE_GRACE_S,
-    SnapshotSchedule,
-    SnapshotSteps,
-    StepParts,
-    Strategy,
-    VotingSteps,
-)
-from gridagent.train.step.undo import Window
-from gridagent.wire.protection import RecoveryMode
 
 _log = logging.getLogger("gridagent.train")
+#: So many steps after each start or restore are checked for what would cost too much to find in every step.
+_CHECKED_STEPS = 3
+#: How long a wait may last once a peer's connection has ended. Ranks leave together, so that is a death.
+_GRACE_S = 0.05
+_ABORTED = "this step was aborted and will be repeated"
+
+
+class Copies(Protocol):
+    """What an attempt tells the rank's slots and snapshots."""
+
+    def before_update(self) -> None: ...
+
+    def step_aborted(self) -> None: ...
+
+
+class Stage(enum.Enum):
+    """A step goes from `NOT_BEGUN` to `COMPUTING`, and then to `UPDATING` or `REJECTED`."""
+
+    NOT_BEGUN = enum.auto()  #: the script has begun no attempt since the last step ended or was aborted
+    COMPUTING = enum.auto()  #: the script computes gradients
+    UPDATING = enum.auto()  #: no collective had failed when the update began
+    REJECTED = enum.auto()  #: one had, the rank has gone back, and the attempt has yet to exit
+
+
+@dataclass(slots=True)
+class _Step:
+    """How far the running step has come."""
+
+    stage: Stage = Stage.NOT_BEGUN
+    attempts: int = 0
+    fed_attempts: int = 0  #: those that got their batch from `session.batches`
+    has_batch: bool = False  #: one was fetched for the next attempt
+    is_abandoned: bool = False  #: the state was replaced while the rank was blocked
 
 
 class Attempts:
-    """Runs the steps of one session so that they can be aborted and repeated.
+    """Runs the steps of one session so that they can be aborted.
 
-    It is also the context manager that `Session.attempt` returns. The first attempt checks whether steps can
-    be repeated at all; if not, `disabled_reason` says why, and the steps run unprotected. Otherwise a step
-    passes through these stages (`progress.Stage`):
+    It is also the context manager that `Session.attempt` returns. The first attempt checks whether the ranks
+    can wait for a recovery at all. If not, `disabled_reason` says why, and the steps run unprotected.
 
-    * `NOT_BEGUN`: the script's collectives are recorded, so that they can be sent again.
-    * `COMPUTING`: the window's state is saved. The script computes gradients, and then enters the vote.
-    * `UPDATING`: the vote has passed, and the update may be applied. `ended` then closes the window.
-    * `REJECTED`: the vote has failed instead, and `StepAborted` takes the script out of the attempt.
-
-    A failed collective aborts the step (`is_aborted`), and the training thread blocks until a recovery
-    chooses how to go on: apply the step (`apply`), repeat it (`rewind`), or go back to a snapshot
-    (`abandon`).
-
-    The training thread drives these stages, and runs the recovery's jobs while it is blocked. Other threads
-    read the state, and the thread that joins a handover calls `apply`.
+    A failed collective aborts the step (`is_aborted`). The training thread then blocks, and runs the jobs of
+    a recovery, one of which replaces the state (`abandon`). Other threads only read this object.
 
     Args:
         runtime: The state that the session's parts share.
         feeds: Fetches batches from the script's loaders.
         loops: Resumes the script's loops after an aborted step.
-        snapshots: Says whether the job takes snapshots, and on which mode the ranks have agreed.
+        copies: The rank's slots and snapshots.
         own_time: Measures the time that gridagent adds to a step.
     """
 
     def __init__(
-        self, runtime: Runtime, feeds: Feeds, loops: Loops, snapshots: SnapshotSchedule, own_time: Stopwatch
+        self, runtime: Runtime, feeds: Feeds, loops: Loops, copies: Copies, own_time: Stopwatch
     ) -> None:
         self._runtime = runtime
-        self._feeds = feeds
         self._loops = loops
-        self._snapshots = snapshots
+        self._copies = copies
         self._own_time = own_time
-        self.buddy_exchange = BuddyExchange(runtime, lambda: feeds.fetched)
-        self.passes = Passes(runtime.state, feeds, loops, functools.partial(requeue, runtime))
-        self.probe = GradientProbe(runtime.registry, runtime.send_hello)
-        self._hooks = StepHooks(runtime.state, self.probe)
-        self._first_steps = FirstStepsCheck(runtime)
+        self.passes = Passes(runtime.state, feeds)
+        self._hooks = StepHooks(runtime.state)
         self._loop_check = LoopCheck(feeds, loops)
+        self._stray_loaders = StrayLoaders(runtime.state)
         self._calls_between = CallsBetweenSteps(runtime.registry)
-        self._rerun_guard = RerunGuard(runtime, self.passes)
-        parts = StepParts(
-            runtime=runtime,
-            snapshots=snapshots,
-            own_time=own_time,
-            passes=self.passes,
-            buddy_exchange=self.buddy_exchange,
-            probe=self.probe,
-            first_steps=self._first_steps,
-            rerun_guard=self._rerun_guard,
-            window=lambda: self.window,
-            leave_boundary=self._leave_boundary,
-            why_loop_cannot_resume=self._why_loop_cannot_resume,
-        )
-        self._voting_steps = VotingSteps(parts)
-        self._snapshot_steps = SnapshotSteps(parts)
+        self._gradients = GradientReset(runtime.state)
 
         # How the steps run.
         self.used = False  #: the script calls `attempt`
         self.disabled_reason = ""  #: why attempts are disabled although the script calls `attempt`
-        self._strategy: Strategy = self._voting_steps
+        self.loop_blocker = ""  #: why the script's loop could not resume, as of the last checked step
         self.adapter_repeats_step = False  #: a framework's adapter does, wherever the step was aborted
         #: In a spare: does what a rank does as a step begins.
         self.before_step: Callable[[], None] | None = None
+        self._checks_left = _CHECKED_STEPS
 
         # Made by `_enable`.
-        self._window: Window | None = None
         self._failures: FailureHandler | None = None
         self._between: CollectiveLog | None = None
         self._end_evaluation: Callable[[], None] = lambda: None
 
         # Where the training thread is.
-        self._step = StepProgress(StepBatches(runtime.state))
+        self._step = _Step()
         self._inside = False
         self._fed_now = False  #: the running attempt got its batch from `batches`
         self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
         self.blocked_between = False  #: it is blocked in a collective between two steps
-
-        # Valid while the rank is blocked.
-        self.must_go_back = ""  #: why it can only go back to a snapshot
-        self.unsent_writes: list[str] = []  #: the variables that a replica would get wrong
 
     # ------------------------------------------------------------------- queries and commands
 
@@ -146,18 +126,9 @@ class Attempts:
         return self._runtime.aborted
 
     @property
-    def window(self) -> Window:
-        """The saved state of the running step. Raises `StateError` if none is saved yet."""
-        if self._window is None:
-            raise StateError(
-                f"this rank's steps do not run as attempts: {self.disabled_reason or 'none has started'}"
-            )
-        return self._window
-
-    @property
     def enabled(self) -> bool:
         """Whether this rank blocks and waits for recovery when a peer dies."""
-        return self._window is not None
+        return self._failures is not None
 
     @property
     def why_not_enabled(self) -> str:
@@ -169,49 +140,25 @@ class Attempts:
         return self.disabled_reason or "its steps do not run within session.attempt()"
 
     @property
-    def mode(self) -> RecoveryMode:
-        """How the running step is protected. After a recovery, that lags the agreed mode until a boundary."""
-        return self._strategy.mode if self.enabled else RecoveryMode.RESTART
-
-    @property
-    def is_voting(self) -> bool:
-        """Whether the rank waits for the others to end the step."""
-        return self._voting_steps.is_voting
-
-    @property
     def broken(self) -> bool:
         """Whether the groups are dropped, so the rank is blocked or will block before it applies a step."""
         return self._failures is not None and bool(self._failures.failure)
 
     @property
-    def entered(self) -> bool:
-        """Whether this rank has entered the running step's vote, and so could apply it if it is aborted."""
-        return self._step.has_entered_vote
+    def is_held(self) -> bool:
+        """Whether the rank is blocked in the script's own code between two steps, which it cannot leave.
+
+        It keeps its state, so the other ranks must go back to the very step before which it stands.
+        """
+        return self.blocked_between and not self.adapter_repeats_step
 
     @property
-    def known_blocker(self) -> str:
-        """Why one of the checked steps could not have been repeated, or ""."""
-        return self._first_steps.blocker
-
-    def abandon(self) -> None:
-        """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
-        self._strategy.abandon(self._step, must_go_back=bool(self.must_go_back))
-        self._step.is_abandoned = self.is_aborted
-        self._loop_check.state_replaced()
-        self.buddy_exchange.forget()
-
-    def why_votes_are_needed(self) -> str:
-        """Return why this rank could not go back to a snapshot after most deaths; "" if it could."""
-        if not self.adapter_repeats_step and (why := self._calls_between.rollback_blocker()):
-            return why
-        return self._first_steps.loop_blocker
-
-    def why_it_goes_back(self) -> str:
-        """Return why a peer's death is known to take this rank back to a snapshot, or ""."""
-        return self._strategy.why_it_goes_back()
+    def is_often_held(self) -> bool:
+        """Whether a peer's death after its gradients would usually find this rank `is_held`."""
+        return not self.adapter_repeats_step and self._calls_between.are_usual
 
     def unrepeatable_collectives(self) -> str:
-        """Return why a new process could not repeat the collectives since the last step; "" if it could."""
+        """Return why this rank could not send the collectives since the last step again; "" if it could."""
         if self._between is None or not (kind := self._between.incomplete):
             return ""
         return (
@@ -219,60 +166,40 @@ class Attempts:
             " a new process would call them alone"
         )
 
-    def apply(self) -> None:
-        """Resume and apply the aborted step up to its end, because another rank has applied it.
-
-        The groups need not be rebuilt yet: no collectives follow the vote.
-        """
-        if not self.is_aborted or not self.entered or self._step.is_rewound:
-            raise SessionError("this rank is not blocked in a vote whose step could still be applied")
-        self._step.must_apply = True
-        self._runtime.mailbox.unblock()
-
-    def repeat_blocker(self) -> str:
-        """Return why this process cannot repeat the running step; "" if no reason is known."""
-        return self._strategy.repeat_blocker(self._step)
-
-    def writes_that_peer_may_lack(self) -> list[str]:
-        """Return the variables that have hidden writes on this rank, but none in the peer's buddy state."""
-        return self._voting_steps.writes_that_peer_may_lack()
+    def abandon(self) -> None:
+        """Prepare a rollback to an earlier step: drop the aborted step, if any."""
+        if self._step.stage is not Stage.NOT_BEGUN:
+            self._gradients.reset()
+        self._step.is_abandoned = self.is_aborted
+        self._loop_check.state_replaced()
+        self.check_next_steps()
 
     def check_next_steps(self) -> None:
-        """Find out again, as in the first steps, whether a step could be repeated. See `known_blocker`."""
-        self._first_steps.start_again()
-
-    def rewind(self) -> None:
-        """Restore the state at the start of the window. The step can then only be repeated.
-
-        Raises `StateError` if something changed that cannot be restored.
-        """
-        self._voting_steps.rewind(self._step)
+        """Find out again, as in the first steps, whether the loop could resume. See `loop_blocker`."""
+        self._checks_left = _CHECKED_STEPS
 
     # ------------------------------------------------------------------------ calls of the script
 
     def __enter__(self) -> "Attempts":
         if self._inside:
             raise SessionError("session.attempt() inside session.attempt(): use one per batch")
+        step = self._step
         self.used = self._inside = True
-        self._runtime.micro = self._step.attempts
+        self._runtime.micro = step.attempts
         self.passes.trail.attempted()
-        if self._active():
-            assert self._failures is not None
-            self._fed_now = self._step.batches.use()
-            if not self._fed_now:
-                with self._own_time:
-                    self._strategy.begin_without_batch(self._step)
-            self._calls_between.attempt_begun()
-            self._failures.armed = True
-            self._failures.grace_s = 0.0
-            if self._step.stage is Stage.NOT_BEGUN:
-                self._step.stage = Stage.COMPUTING
-            if self._fed_now:
-                self._step.fed_attempts += 1
-            self._strategy.attempt_begun()
-        elif self.before_step and not self._step.attempts:
+        if failures := self._active():
+            self._fed_now = step.has_batch
+            step.has_batch = False
+            step.fed_attempts += self._fed_now
+            if not step.attempts:
+                self._begin_step()
+            failures.armed = True
+            failures.grace_s = 0.0
+            if step.stage is Stage.NOT_BEGUN:
+                step.stage = Stage.COMPUTING
+        elif self.before_step and not step.attempts:
             self.before_step()
-        self._step.attempts += 1
+        step.attempts += 1
         return self
 
     def __exit__(self, _kind: Any, error: BaseException | None, _trace: Any) -> bool:
@@ -288,7 +215,7 @@ class Attempts:
             self._inside = False
             if not self.adapter_repeats_step:
                 self._runtime.written_files.block_ended()
-            return failures is not None and failures.armed and self._leave(failures, error)
+            return failures is not None and self._leave(failures, error)
         finally:
             self._inside = False
             if failures is not None:
@@ -296,78 +223,81 @@ class Attempts:
 
     def open(self, loader: Any) -> Feed:
         """Begin a pass over `loader`. End it with `passes.close`."""
-        return self.passes.open(loader, between_steps=not (self._step.attempts or self.adapter_repeats_step))
+        return self.passes.open(loader)
 
     def next(self, feed: Feed) -> Any:
-        """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
-        if feed in self.passes.detours:
-            return self._feeds.next(feed)
-        if not (self.used and self._active()):
-            return self.passes.next(feed, in_attempt=self._inside)
-        batch = self._strategy.next(self._step, feed, is_inside=self._inside)
-        if self._inside and not self._fed_now:
+        """Return the feed's next batch. Raises `StopIteration`."""
+        batch = self.passes.next(feed, in_attempt=self._inside)
+        if self._checks_left:
+            self._stray_loaders.fetched(feed.loader)
+        if not self._inside:
+            self._step.has_batch = True
+        elif not self._fed_now:
             self._fed_now = True
             self._step.fed_attempts += 1
         return batch
 
-    def end_step(self, after_vote: Callable[[], None]) -> None:
-        """Vote if that is still due, and check what changed after the vote. Runs before a step is counted.
+    def confirm_gradients(self) -> None:
+        """Raise `StepAborted` if a collective behind the gradients has failed. Call it before an update.
 
-        `after_vote` is called once the step is certain to be applied. Raises `StepAborted` if the step was
-        aborted, and `SessionError` outside an attempt or on a second call in one.
+        Otherwise the script might save an update that was made from garbage.
+        """
+        step = self._step
+        if step.stage is Stage.REJECTED:
+            raise StepAborted(_ABORTED)
+        if step.stage is not Stage.COMPUTING:
+            return
+        failures = self._failures
+        assert failures is not None
+        if not failures.failure:
+            self._copies.before_update()
+            failures.grace_s = _GRACE_S
+            if device.current() and (why := _device_failure(failures)):
+                failures.fail(f"the gradients of step {self._runtime.step}: {why}")
+        if failures.failure:
+            self._block_until_recovery()
+            step.stage = Stage.REJECTED
+            raise StepAborted(_ABORTED)
+        if self._checks_left:
+            self._check_step()
+        step.stage = Stage.UPDATING
+
+    def end_step(self) -> None:
+        """Check the step before it is counted.
+
+        Raises `StepAborted` if the step was aborted, and `SessionError` outside an attempt or on a second
+        call in one.
         """
         if not self._inside:
             raise SessionError(
                 "session.end_step() outside of session.attempt(): call it as the last line of the block"
             )
-        if self._failures is None or not self._failures.armed:
-            after_vote()
+        failures = self._failures
+        if failures is None or not failures.armed:
             return
         if self._step.stage is Stage.NOT_BEGUN:
             raise SessionError("session.end_step() twice in one session.attempt()")
-        self.vote()
-        if self._strategy.is_update_spoilt():
-            raise StepAborted(f"a collective failed after the update had begun: {self._failures.failure}")
-        after_vote()
-        if self.enabled:
-            with self._own_time:
-                if why := self._strategy.send_final_state(self._step):
-                    self._failures.fail(why)
+        self.confirm_gradients()
+        if failures.got_placeholder or failures.failure:
+            raise StepAborted(f"a collective failed after the update had begun: {failures.failure}")
 
     def ended(self) -> None:
-        """Close the window of a step that has been counted; the next batch begins a new one."""
-        if self._step.has_begun and self._window is not None:
-            with self._own_time:
-                self._strategy.keep_boundary()
-            self._runtime.state.shares.settle(self._runtime.state.shares.now)
-            self._loop_check.step_ended(self._step)
+        """Leave a step that has been counted."""
         if self._failures is not None:
             self._failures.armed = False
-        self._close()
+            if self._step.stage is not Stage.NOT_BEGUN:
+                self._loop_check.step_ended(self._step.attempts)
+                if (shares := self._runtime.state.shares).advanced:
+                    shares.settle(shares.now)
+        self._step = _Step()
 
     def between_steps(self) -> None:
-        """Start recording what the script does from this boundary until its next batch."""
-        self.passes.at_boundary()
+        """Start recording the script's collectives from this boundary until its next attempt."""
+        self.passes.trail.clear()
         if self.used and self._active():
             assert self._between is not None
-            self._follow_agreement()
             self._calls_between.at_boundary()
             self._between.begin()
-            self._rerun_guard.at_boundary(can_repeat=self._strategy is self._voting_steps)
-
-    def _follow_agreement(self) -> None:
-        """Begin or stop voting if the ranks have agreed to. All ranks switch at the same boundary."""
-        assert self._failures is not None
-        votes = self._snapshots.agreed_mode is not RecoveryMode.SNAPSHOT
-        strategy: Strategy = self._voting_steps if votes else self._snapshot_steps
-        if strategy is self._strategy:
-            return
-        self._strategy = strategy
-        self._failures.ranks_vote = votes
-        self._feeds.sampling = votes
-        self.buddy_exchange.forget()
-        trace.info("steps %s from now on", "can be undone" if votes else "have no vote")
-        self._hooks.set_backward_exits(self._failures, strategy.mode)
 
     def stop(self) -> None:
         """Stop recording at the end of training: later collectives fail as they would without gridagent."""
@@ -384,44 +314,15 @@ class Attempts:
         if self._failures is not None:
             self._failures.between = None
 
-    def _close(self, *, repeat: bool = False) -> None:
-        """Leave the running step, for its repeat or for another step."""
-        state = self._runtime.state
-        self._step = self._step.for_repeat() if repeat else StepProgress(StepBatches(state))
-        state.shares.advanced.clear()
-
-    def vote(self) -> None:
-        """Vote before anything is applied. Raises `StepAborted` unless the step is to be applied."""
-        if self._step.stage is Stage.REJECTED:
-            raise StepAborted("this step was aborted and will be repeated")
-        if self._step.stage is not Stage.COMPUTING:
-            return
-        assert self._failures is not None
-        if not self._failures.failure:
-            self._snapshots.before_update()
-            with self._own_time:
-                why = self._strategy.confirm(self._step)
-            if why:  # by now nothing holds the works that failed
-                self._failures.fail(why)
-        if self._failures.failure:
-            trace.info("the vote failed (entered=%s): %s", self.entered, self._failures.failure)
-            self._block_until_recovery()
-            if not self._step.must_apply:
-                self._step.stage = Stage.REJECTED
-                raise StepAborted("this step was aborted and will be repeated")
-            trace.debug("another rank saw the vote pass: applying the step")
-        elif self._strategy is self._voting_steps:
-            trace.debug("the vote passed: applying the step")
-        self._strategy.update_begins(self._step)
-        self._step.stage = Stage.UPDATING
-
     # ---------------------------------------------------------------------------- internals
 
-    def _active(self) -> bool:
-        """Return whether this process runs its steps as attempts, and set them up on first use."""
+    def _active(self) -> FailureHandler | None:
+        """Return the handler of failures if this process runs its steps as attempts; set them up first."""
         runtime = self._runtime
-        if self._window is not None or self.disabled_reason or not runtime.is_owner:
-            return self._window is not None and runtime.is_owner
+        if not runtime.is_owner:
+            return None
+        if self._failures is not None or self.disabled_reason:
+            return self._failures
         self.disabled_reason = ineligible_reason(runtime)
         if (
             runtime.generation == runtime.first_generation
@@ -431,104 +332,87 @@ class Attempts:
             self.disabled_reason = (
                 self.disabled_reason or "another rank reports that its steps cannot run as attempts"
             )
-        if self.disabled_reason:
-            if runtime.is_live and runtime.has_agent and runtime.world_size > 1:
-                _log.warning(
-                    "steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason
-                )
-            return False
-        self._enable()
-        return True
+        if not self.disabled_reason:
+            self._enable()
+        elif runtime.is_live and runtime.has_agent and runtime.world_size > 1:
+            _log.warning(
+                "steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason
+            )
+        return self._failures
 
     def _enable(self) -> None:
         """From now on, block and wait for recovery when a collective fails."""
         runtime = self._runtime
-        self._failures = runtime.registry.tolerate_failures()
+        self._failures = failures = runtime.registry.tolerate_failures()
+        failures.ranks_vote = False
         give_up = functools.partial(requeue, runtime)
-        self._failures.between = self._between = CollectiveLog(self._failures, self._block, give_up)
-        self._window = Window(runtime.state)
+        failures.between = self._between = CollectiveLog(failures, self._block_between_steps, give_up)
         self._end_evaluation = make_eval_reset(runtime.state)
-        self._feeds.sampling = True
-        self._hooks.add_votes(self._before_optimizer, self.vote)
-        self._hooks.add_forward_exits(self._failures)
-        self._hooks.set_backward_exits(self._failures, self._strategy.mode)
+        self._hooks.add_checks(self._before_optimizer, self.confirm_gradients)
+        self._hooks.add_forward_exits(failures)
         runtime.send_hello()
 
     def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         closure = kwargs.get("closure") or any(args[1:])
         if closure and self.adapter_repeats_step:
-            return  # the adapter's closure votes
-        self.vote()  # any other closure is part of the update: LBFGS changes the weights between its calls
+            return  # the adapter's closure confirms its gradients
+        # Any other closure is part of the update: LBFGS changes the weights between its calls.
+        self.confirm_gradients()
 
-    def _leave_boundary(self) -> None:
-        """End the time between two steps, at the first batch of the next."""
+    def _begin_step(self) -> None:
+        """End the time between two steps."""
         assert self._between is not None
-        self._end_evaluation()
-        self._between.end()
-        self.buddy_exchange.begun()
-        FILE_GUARD.release()
+        with self._own_time:
+            self._calls_between.attempt_begun()
+            self._end_evaluation()
+            self._between.end()
+            FILE_GUARD.release()
+            if self._checks_left:
+                self._gradients.note_step_start()
+                self._stray_loaders.step_begun()
+
+    def _check_step(self) -> None:
+        """Warn now if the loop could not resume, rather than only when a peer dies."""
+        self._checks_left -= 1
+        why = self._why_loop_cannot_resume() or self._stray_loaders.take_blocker()
+        if why and why != self.loop_blocker:
+            _log.warning("if a peer dies in a step like this one, the job exits: %s", why)
+        self.loop_blocker = why
 
     def _why_loop_cannot_resume(self) -> str:
-        """Return why the script's loop would not get the right batches after an aborted step."""
-        if self.adapter_repeats_step:
-            return self._step.batches.untracked_loaders()
-        return self._loop_check.resume_blocker(self._step)
+        if self.adapter_repeats_step or self._step.stage is Stage.NOT_BEGUN:
+            return ""
+        return self._loop_check.resume_blocker(self._step.attempts, self._step.fed_attempts)
 
     def _leave(self, failures: FailureHandler, error: BaseException | None) -> bool:
         """Handle the end of an attempt. Return True if the step was aborted and `error` is to be swallowed.
 
-        An aborted step blocks here, unless it already did so in the vote. Afterwards the rank is prepared to
-        repeat the step, or to continue from a snapshot.
+        An aborted step blocks here, unless it already did so before its update. So does a step that has
+        ended, unless an adapter runs the loop: this is the last place from which the rank can go back.
         """
-        if not (failures.failure or self._step.stage is Stage.REJECTED) or _should_propagate(error):
+        is_rejected = self._step.stage is Stage.REJECTED
+        if not (failures.failure or is_rejected) or _should_propagate(error):
             return False
-        if self._step.stage is Stage.UPDATING and not self._snapshots.are_taken:
-            requeue(
-                self._runtime,
-                f"a collective failed after step {self._runtime.step} was applied ({failures.failure}),"
-                " which cannot be repeated",
-            )
+        if self.adapter_repeats_step and not failures.armed:
+            return False
         if error is not None and not isinstance(error, StepAborted):
             _log.warning("treating this error as a consequence of the failed collective: %r", error)
-        if self._step.stage is not Stage.REJECTED:
-            if self._step.stage is Stage.UPDATING:  # a step that was applied must not be applied again
-                self._step.has_entered_vote = False
+        if not is_rejected:
             self._block_until_recovery(midway=error is not None)
-        if self._step.is_abandoned:
-            self._start_over()
-        else:
-            self._prepare_repeat()
+        self._start_over()
         return True
 
-    def _prepare_repeat(self) -> None:
-        """Take the state and the script's loops back to the start of the aborted step. Exits on failure."""
-        try:
-            self.rewind()
-        except StateError as cause:
-            requeue(self._runtime, f"step {self._runtime.step} cannot be repeated: {cause}")
-        trace.info("repeating the aborted step")
-        self.probe.step_aborted()
-        self._close(repeat=True)
-        # The script now runs what follows a step, as the new process does.
-        assert self._between is not None
-        self._between.repeat()
-        ended = self.buddy_exchange.ended
-        if ended and self._loop_check.has_ended_step and not self.adapter_repeats_step:
-            self.window.rewind_further(ended.buffers)
-        self._loops.resume(self._runtime.step, restored=False)
-        self.passes.trail.rewind()
-        self.passes.keep()
-        self._rerun_guard.restore_random_states()
-
     def _start_over(self) -> None:
-        """Resume the loops after the state was restored to an earlier boundary."""
+        """Resume the loops after the state was restored to a boundary."""
         trace.info("continuing from a restored state")
-        self.probe.forget()
-        self._close()
-        self._loops.resume(self._runtime.step, restored=True)
+        self._step = _Step()
+        self._runtime.state.shares.advanced.clear()
+        self._loops.resume(self._runtime.step)
         self.between_steps()
 
-    def _block(self) -> None:
+    # ------------------------------------------------------------------------------ blocking
+
+    def _block_between_steps(self) -> None:
         """Block until recovery, after a collective between two steps has failed."""
         self.blocked_between = True
         self._block_until_recovery()
@@ -537,8 +421,6 @@ class Attempts:
             self._start_over()
             raise StepAborted("the job was rolled back to an earlier step")
 
-    # ------------------------------------------------------------------------------ blocking
-
     def _block_until_recovery(self, *, midway: bool = False) -> None:
         """Block in an aborted step and run the jobs that recovery posts, until the groups are rebuilt."""
         runtime = self._runtime
@@ -546,38 +428,33 @@ class Attempts:
         assert failures is not None
         stall = Stall(runtime, failures)
         stall.wait_for_old_groups()
-        self._judge_aborted_step(stall.cause)
-        self._snapshots.step_aborted()
+        if why := self._why_no_recovery():
+            requeue(runtime, f"step {runtime.step} was aborted ({stall.cause}) and cannot be repeated: {why}")
+        self._copies.step_aborted()
         stall.announce()  # jobs posted from now on wait for the cleanup below
-        if self._step.has_begun and self._window is not None and not self.must_go_back:
-            self._rerun_guard.step_aborted(self._window)
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
-        failures.grace_s = VOTE_GRACE_S  # `disarm`'s own backward pass must not exit early
+        failures.grace_s = _GRACE_S  # `disarm`'s own backward pass must not exit early
         if midway or failures.left_early:
             for replica in filter(can_disarm, runtime.state.replicas):
                 disarm(replica)
-        stall.run_recovery_jobs(self._step)
+        stall.run_recovery_jobs()
+        if not (self._step.is_abandoned or self.blocked_between):
+            stall.give_up(f"the job has gone on, but nothing has replaced the aborted step {runtime.step}")
         stall.end()
 
-    def _judge_aborted_step(self, why_aborted: str) -> None:
-        """Decide whether the step can be repeated, or the job must go back. Exits if neither is possible."""
-        runtime = self._runtime
-        can_go_back = self._snapshots.are_taken
-        trouble = self.repeat_blocker()
-        if trouble and can_go_back and self.blocked_between and not self.adapter_repeats_step:
-            trouble = "the rank was in a collective outside of session.attempt()"
-            can_go_back = False
-        if trouble and can_go_back and self._step.has_begun and (why := self._why_loop_cannot_resume()):
-            trouble = why
-            can_go_back = False
-        if trouble and not can_go_back:
-            text = f"step {runtime.step} was aborted ({why_aborted}) and cannot be repeated: {trouble}"
-            requeue(runtime, text)
-        self.unsent_writes, doubt = self._strategy.replica_doubts()
-        if can_go_back and not trouble:
-            trouble = doubt
-        self.must_go_back = trouble
+    def _why_no_recovery(self) -> str:
+        why = self._why_loop_cannot_resume() or self.loop_blocker
+        return why or (self.unrepeatable_collectives() if self.is_held else "")
+
+
+def _device_failure(failures: FailureHandler) -> str:
+    """Wait for the device, on which the gradients are only queued. Return what has failed, or ""."""
+    try:
+        failures.confirm_device()
+    except CollectiveError as error:
+        return str(error)
+    return ""
 
 
 def _should_propagate(error: BaseException | None) -> bool:

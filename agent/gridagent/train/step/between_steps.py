@@ -1,8 +1,8 @@
 """Collectives between two steps (logging, evaluation, saving), recorded so that they can be repeated.
 
-A new process takes over a dead rank at the end of the last step, so it calls these collectives again. The
-survivors do not rerun their script for that: they resend what they sent before. A survivor that loses a peer
-during such a collective blocks inside it, and returns once the rank is replaced.
+A survivor that loses a peer during such a collective blocks inside it. It cannot leave the script's own code,
+so the other ranks go back to the end of its last step, and call these collectives again. That survivor sends
+what it sent before, and then returns to its script.
 """
 
 import threading

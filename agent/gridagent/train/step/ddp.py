@@ -1,16 +1,13 @@
-"""Exit an aborted DDP step early, since the job is waiting: before or after forward, or during backward.
+"""Exit an aborted DDP step early, since the job is waiting: before or after its forward pass.
 
 After a forward pass DDP's reducer waits for gradients, and would reduce those of the next backward pass even
 under `no_sync`: one collective more than on the other ranks. torch's own `_reset_state` would change the
 buckets.
 """
 
-import functools
-import math
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any
 
@@ -22,9 +19,6 @@ from gridagent.train.rank.context import CONTEXT
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.step.fsdp import fully_sharded
 
-#: Exit points in a replica's backward pass. Each costs some 50 microseconds per step.
-_EXITS = 8
-
 
 def add_forward_exits(state: RankState, failures: FailureHandler) -> list[RemovableHandle]:
     """Add hooks that raise `StepAborted` around the forward pass of an aborted step, if `disarm` works."""
@@ -33,24 +27,6 @@ def add_forward_exits(state: RankState, failures: FailureHandler) -> list[Remova
         return hooks
     failures.exit = _at_buffers
     return hooks + [replica.register_forward_pre_hook(_at_forward) for replica in state.replicas]
-
-
-def add_backward_exits(
-    state: RankState, failures: FailureHandler, on_gradient: Callable[[torch.Tensor], None]
-) -> list[RemovableHandle]:
-    """Add hooks that raise `StepAborted` in the backward pass of an aborted step.
-
-    Each hook also calls `on_gradient` with its parameter. A model that FSDP2 shards gets no hooks.
-    """
-    if list(fully_sharded(state)):
-        return []
-    hooks = []
-    leave = functools.partial(_after_gradient, failures, state.replicas, on_gradient)
-    for replica in state.replicas:
-        trained = [param for param in replica.parameters() if param.requires_grad]
-        for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
-            hooks.append(parameter.register_post_accumulate_grad_hook(leave))
-    return hooks
 
 
 def _at_forward(*_: Any) -> None:
@@ -78,23 +54,6 @@ def _leave(frame: FrameType | None) -> None:
     if not failures or threading.get_ident() != failures.trainer or not failures.is_step_aborted():
         return
     if session and called_by_script(frame) and all(map(can_disarm, session.state.replicas)):
-        failures.left_early = True
-        raise StepAborted(failures.failure)
-
-
-def _after_gradient(
-    failures: FailureHandler,
-    replicas: Sequence[Any],
-    on_gradient: Callable[[torch.Tensor], None],
-    parameter: torch.Tensor,
-) -> None:
-    """Exit an aborted backward pass, unless DDP has a communication hook, whose writes nobody would await."""
-    if torch.compiler.is_compiling():
-        return
-    on_gradient(parameter)
-    if not failures.is_step_aborted():
-        return
-    if all(can_disarm(replica) and not replica._comm_hooks for replica in replicas):
         failures.left_early = True
         raise StepAborted(failures.failure)
 

@@ -11,20 +11,17 @@ from gridagent.train.common.job_store import job_store
 from gridagent.train.errors import SessionError
 from gridagent.train.rank.inventory import RankState, StateError
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.step.undo import Buffers
 
 _log = logging.getLogger("gridagent.train")
 #: How long to wait for the other ranks at the first attempt before logging a warning.
 _WARN_AFTER_S = 20.0
 _VOTES, _VERDICT = "gridagent/attempt", "gridagent/attempt/verdict"
-#: Buffers are compared in every step; more bytes of large buffers would slow it noticeably.
-_LARGE_BUFFERS_BYTES_MAX = 16 << 20
 
 
 def all_eligible(runtime: Runtime, eligible: bool) -> bool:
     """Return whether all ranks can run attempts, given whether this rank is `eligible`.
 
-    The ranks must agree, because a rank that voted on its steps alone would wait forever. They agree through
+    The ranks must agree, because a rank that went to a meeting alone would wait forever. They agree through
     the store: a collective would be matched with an unrelated one on a rank whose script does not call
     `attempt`.
 
@@ -63,7 +60,7 @@ def vote(store: dist.Store, rank: int, ranks: int, eligible: bool, timeout_s: fl
 
 
 def ineligible_reason(runtime: Runtime) -> str:
-    """Return why a step of this session cannot be repeated; "" if it can."""
+    """Return why the ranks of this session cannot wait for a recovery; "" if they can."""
     if not runtime.is_live:
         return f"the job runs at the level {runtime.level}"
     if not runtime.has_agent:
@@ -80,9 +77,6 @@ def ineligible_reason(runtime: Runtime) -> str:
         runtime.state.inventory(loaders=False)
     except StateError as error:
         return str(error)
-    large_bytes = Buffers(runtime.state).large_bytes
-    if large_bytes > _LARGE_BUFFERS_BYTES_MAX:
-        return f"{large_bytes >> 20} MiB of large buffers are too much to compare in each step"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""Find a rank's replica, and clear what an aborted step leaves behind in FSDP2 and in pipelines."""
+"""Tell whether a rank has replicas, and clear what an aborted step leaves in FSDP2 and in pipelines."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -24,22 +24,14 @@ _PIPELINE_SCRATCH = (
 )
 
 
-def replica_shift(state: RankState, world_size: int) -> int | None:
-    """Return the offset from each rank to its replica (HSDP); None if all are replicas (DDP).
-
-    0 means that no other rank is known to have the same parameters and optimizer state.
-    """
-    if not _all_kept_equal(state, world_size):
-        return 0
+def has_replicas(state: RankState, world_size: int) -> bool:
+    """Return whether other ranks have the same parameters and optimizer state, as with DDP and HSDP."""
     parameters: list[Any] = [param for module in state.modules.values() for param in module.parameters()]
-    layouts = {
-        (param.device_mesh, param.placements[0].is_replicate()) for param in parameters if is_sharded(param)
-    }
-    shifts = set()
-    for mesh, replicated in layouts:
-        in_order = mesh.mesh.flatten().tolist() == list(range(world_size))
-        shifts.add(world_size // mesh.size(0) % world_size if replicated and in_order else 0)
-    return None if not shifts else shifts.pop() if len(shifts) == 1 else 0
+    return _all_kept_equal(state, world_size) and all(
+        param.placements[0].is_replicate() and param.device_mesh.size(0) > 1
+        for param in parameters
+        if is_sharded(param)
+    )
 
 
 def _all_kept_equal(state: RankState, world_size: int) -> bool:

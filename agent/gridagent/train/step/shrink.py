@@ -6,11 +6,11 @@ so later losses differ in their last bits.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import torch
@@ -26,21 +26,27 @@ from gridagent.train.rank.inventory import (
     RankState,
     StateEntry,
     StateError,
+    received_tree,
     rng_entries_of,
     tree_entries,
     variable_entries,
 )
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.rank.saved_objects import Packed, read_loaders
+from gridagent.train.rank.saved_objects import Packed, packed_entries, read_loaders
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.shares import SHARES, Share, pack_shares, unpack_shares
-from gridagent.train.step.buddy_exchange import BuddyExchange, world_call
-from gridagent.train.step.ring import Neighbours, neighbours
 
 _log = logging.getLogger("gridagent.train")
 #: Collectives that need no slot for every rank.
 _ALLOWED_COLLECTIVES = frozenset(("allreduce", "allreduce_coalesced", "barrier", "broadcast"))
+
+
+class StoredStates(NamedTuple):
+    """The slots or snapshots that a process has loaded for a handover, if it goes back to them."""
+
+    own: dict[str, StateEntry] | None = None
+    dead: dict[str, StateEntry] | None = None  #: of the rank that it `adopts`
 
 
 class ShrunkGroup:
@@ -69,8 +75,7 @@ class ShrunkGroup:
 
 def adopters_in(members: Sequence[wire.Member]) -> dict[int, int]:
     """Map each rank that the next generation goes without to the rank that computes its share."""
-    stated = {rank: member.rank for member in members if member.role != "source" for rank in member.shares}
-    return stated or {member.adopts: member.rank for member in members if member.adopts >= 0}
+    return {rank: member.rank for member in members if member.role != "source" for rank in member.shares}
 
 
 def share_entries(state: RankState, rank: int) -> list[StateEntry]:
@@ -82,6 +87,21 @@ def share_entries(state: RankState, rank: int) -> list[StateEntry]:
     snapshot = state.variables.capture(whole=True)
     ours += variable_entries(state.variables.send(snapshot, changes_only=True), snapshot.large)
     return [*ours, *loader, *rng_entries_of(Rng.unpack(share.rng))]
+
+
+def _shares_in(entries: Mapping[str, StateEntry]) -> dict[int, Share]:
+    return unpack_shares(entries[SHARES].data if SHARES in entries else None)
+
+
+def _rng_in(entries: dict[str, StateEntry]) -> Rng:
+    """Return the random states of which `rng_entries_of` has made some of these entries."""
+    tensors = {
+        name: entry.data
+        for name, entry in entries.items()
+        if entry.category == "rng" and isinstance(entry.data, torch.Tensor)
+    }
+    numpy = received_tree("rng/numpy", entries) if "rng/numpy" in entries else None
+    return Rng({}, tensors, received_tree("rng/python", entries), numpy)
 
 
 def _position(share: Share) -> Packed:
@@ -143,21 +163,17 @@ class Shares:
 
     Args:
         runtime: The state that the session's parts share.
-        buddy_exchange: Holds the last state of a dead peer, from which its share is made.
         trail: Records what the script did with its own loader, to be repeated with the adopted ones.
     """
 
-    def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange, trail: FetchLog) -> None:
+    def __init__(self, runtime: Runtime, trail: FetchLog) -> None:
         self.loader_of: Callable[[int], Any] | None = None
         self._runtime = runtime
-        self._buddy_exchange = buddy_exchange
         self._held = runtime.state.shares
         self._trail = trail
         self._bypassed = False  #: in some step, only part of the batches went through `batches`
-        self._peer_state = b""  #: the state at the boundary, as sent by the next generation's peer
         self._prepared: dict[int, Share] = {}
         self._readers: dict[int, _Reader] = {}
-        self._adopters: dict[int, int] = {}
         self._reduced = False  #: the previous batch's gradients were all-reduced
 
     @property
@@ -189,7 +205,7 @@ class Shares:
         return entries, lambda: [entry for entry in entries if entry.category == "rng"]
 
     def prepare(
-        self, members: Sequence[wire.Member], generation: int, boundary: int, timeout_s: float
+        self, members: Sequence[wire.Member], stored: StoredStates, generation: int, timeout_s: float
     ) -> str:
         """Get the shares of the next generation, whose groups are in place. Return why that failed, or "".
 
@@ -197,20 +213,17 @@ class Shares:
         """
         adopters = adopters_in(members)
         own_rank = self._runtime.rank
-        found = dict(self._held.ended)
         try:
-            for buddy in (member for member in members if member.adopts >= 0):
-                left = self._left_by(buddy.adopts, generation, boundary) if buddy.rank == own_rank else {}
-                if any(member.shares for member in members):
-                    left = unpack_shares(_broadcast(pack_shares(left), buddy.rank, timeout_s))
-                found |= left
+            found = dict(self._held.ended) if stored.own is None else _shares_in(stored.own)
+            for reader in (member for member in members if member.adopts >= 0):
+                left: dict[int, Share] = {}
+                if reader.rank == own_rank and stored.dead is not None:
+                    left = self._left_by(reader.adopts, stored.dead, generation)
+                found |= unpack_shares(_broadcast(pack_shares(left), reader.rank, timeout_s))
             wanted = {rank for rank, adopter in adopters.items() if adopter == own_rank}
             if lacking := wanted - found.keys():
-                raise _unknown_position(min(lacking), boundary)
+                raise StateError(f"the loader position of rank {min(lacking)} is unknown")
             self._prepared = {rank: found[rank] for rank in wanted}
-            self._peer_state = b""
-            if any(m.adopts >= 0 for m in members) and any(m.shares for m in members):
-                self._peer_state = self._meet_new_ring(sorted(adopters), boundary, timeout_s)
             for rank in wanted - self._readers.keys():
                 with self._as_rank(rank, found[rank]):
                     pass  # an error of the script's loader must show before the commit
@@ -220,42 +233,17 @@ class Shares:
 
     def enter(self, members: Sequence[wire.Member]) -> None:
         """Switch to the prepared shares, as the next generation starts."""
-        runtime = self._runtime
-        exchange = self._buddy_exchange
-        adopters = adopters_in(members)
-        peer = exchange.ring.peer
-        changed = {adopter for _, adopter in adopters.items() ^ self._adopters.items()}
-        runtime.absent = sorted(adopters)
-        self._adopters = adopters
+        self._runtime.absent = sorted(adopters_in(members))
         self._held.settle(self._prepared)
         self._readers = {rank: reader for rank, reader in self._readers.items() if rank in self._prepared}
-        if exchange.store and (exchange.ring.peer != peer or peer in changed):
-            exchange.store.peer_states = {}
-        if self._peer_state:
-            exchange.restate_boundary(*msgspec.msgpack.decode(self._peer_state, type=tuple[bytes, bytes]))
 
-    def _meet_new_ring(self, absent: Sequence[int], boundary: int, timeout_s: float) -> bytes:
-        """Exchange buddy states and start-up recordings now, since a rank may die before the next vote."""
-        runtime = self._runtime
-        exchange = self._buddy_exchange
-        ring = neighbours(runtime.rank, runtime.world_size, exchange.shift, tuple(absent))
-        own = exchange.store.write_boundary(boundary, self._prepared) if exchange.store else b""
-        data = msgspec.msgpack.encode((own, self._runtime.registry.recording.dump()))
-        if ring.buddy == runtime.rank:
-            return data
-        size = int.from_bytes(_pass_on(len(data).to_bytes(8), 8, ring, timeout_s))
-        return _pass_on(data, size, ring, timeout_s)
-
-    def _left_by(self, rank: int, generation: int, boundary: int) -> dict[int, Share]:
-        """Return the dead peer's own share at `boundary`, and those that it had adopted."""
-        store = self._buddy_exchange.store
-        peer = store.peer_states.get(boundary) if store and self._buddy_exchange.peer_rank == rank else None
-        if peer is None or peer.buddy_state.unusable:
-            raise _unknown_position(rank, boundary)
-        positions = dict(peer.buddy_state.loaders)
-        shares = unpack_shares(positions.pop(SHARES).data) if SHARES in positions else {}
-        (position,) = positions.values()
-        shares[rank] = Share(msgspec.msgpack.encode(position), peer.buddy_state.rng)
+    def _left_by(self, rank: int, entries: dict[str, StateEntry], generation: int) -> dict[int, Share]:
+        """Return a dead rank's own share, and those that it had adopted, from its stored state."""
+        (name,) = self._runtime.state.loaders
+        position = packed_entries(tree_entries(name, "other", received_tree(name, entries)))
+        shares = _shares_in(entries) | {
+            rank: Share(msgspec.msgpack.encode(position), _rng_in(entries).pack())
+        }
         return {absent: Share(share.position, share.rng, generation) for absent, share in shares.items()}
 
     def _new_reader(self, rank: int, loader: Any) -> _Reader:
@@ -280,7 +268,7 @@ class Shares:
             self._readers[rank] = reader
             replace(Rng.unpack(share.rng), generators=own.generators).put_back()
             yield reader
-        except Exception:  # not GeneratorExit: by then an aborted step may have been rewound
+        except Exception:  # not GeneratorExit: by then the rank may have gone back
             own.put_back()
             raise
         own.put_back()
@@ -321,22 +309,6 @@ class Shares:
                 self._held.advanced[rank] = Share(reader.tell(), rng, share.since_epoch)
         yield batch
         self._reduced = all(module.require_forward_param_sync for module in state.replicas)
-
-
-def _unknown_position(rank: int, boundary: int) -> StateError:
-    return StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
-
-
-def _pass_on(data: bytes, size_bytes: int, ring: Neighbours, timeout_s: float) -> bytes:
-    """Send `data` to the buddy, and return `size_bytes` from the peer."""
-    out = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-    received = torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
-    for work in (
-        world_call("recv", [received], ring.peer_index, 0),
-        world_call("send", [out], ring.buddy_index, 0),
-    ):
-        work.wait(timedelta(seconds=timeout_s))
-    return bytes(memory_of(received))
 
 
 def _broadcast(data: bytes, root: int, timeout_s: float) -> bytes:

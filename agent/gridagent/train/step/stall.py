@@ -9,7 +9,6 @@ from gridagent.common.notice import print_notice
 from gridagent.train.collectives.failures import FailureHandler
 from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.step.progress import StepProgress
 from gridagent.wire.runner import TELLS_FAULTS
 
 
@@ -50,8 +49,8 @@ class Stall:
         runtime.aborted = True
         runtime.set_blocked(True)
 
-    def run_recovery_jobs(self, step: StepProgress) -> None:
-        """Run the jobs that a recovery posts, until the groups are rebuilt or `step` is to be applied."""
+    def run_recovery_jobs(self) -> None:
+        """Run the jobs that a recovery posts, until the groups are rebuilt."""
         runtime = self._runtime
         failures = self._failures
         until_s = self._until_s
@@ -71,7 +70,7 @@ class Stall:
                 requeue(runtime, f"the process groups were not rebuilt within {waited_s:g} s ({why})")
             if job is not None:
                 job()
-            elif step.must_apply or not failures.failure:
+            elif not failures.failure:
                 break
             else:  # The wake-up was for a handover that was under way. No rank can resume without groups.
                 runtime.set_blocked(True)

@@ -54,6 +54,9 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     sharers: dict[str, list[int]] = {}
     hash: Hash = "sha256"  #: of a snapshot's entries, from which its `digests` follow
     t_unix_s: float = 0.0  #: when a snapshot was begun; 0: unknown
+    #: For a hot standby: the generation of the rank's slot at this boundary, or -1; and what that leaves out.
+    slot_generation: int = -1
+    elsewhere: list[str] = []
     rest_bytes: int = 0  #: of a slot: the memory that it takes to add the sharers' parts
 
 

@@ -88,7 +88,7 @@ def _job_warnings(job: Job, nodes: Mapping[str, Node], tenants: Tenants) -> Iter
         return
     copies: dict[str, set[str]] = {"snapshot": set(), "checkpoint start": set()}
     for protection in (rank.protection for rank in job.ranks):
-        if protection.replication:
+        if protection.replication and protection.replication.cadence.memory_steps:
             copies["snapshot"].add(protection.replication.buddy)
         if saving := protection.saving:
             copies["checkpoint start"].update(h.node for h in (*saving.order.buddy, *saving.order.stripe))

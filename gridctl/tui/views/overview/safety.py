@@ -97,8 +97,7 @@ def _proved(job: JobRow, picture: FleetPicture) -> list[str]:
     has = {
         "swap": True,
         "standby": _standbys(job, picture) >= job.ranks,
-        "replica": guards.replicas,
-        "snapshot": guards.has_snapshot(job.step),
+        "snapshot": guards.slots or guards.has_snapshot(job.step),
     }
     rungs = [rung for rung in (job.proved.rungs if job.proved else ()) if has.get(rung)]
     return rungs + (["restart"] if guards.restarted and guards.restarts_left > 0 else [])
@@ -152,8 +151,7 @@ def _gaps(job: JobRow, picture: FleetPicture) -> str:
         "a freeze blocks actions": not any(picture.nodes[name].frozen for name in job.nodes),
         "a dead rank ends it": job.quorum.replicas > 1
         if job.quorum
-        else guards.restarts_left > 0
-        or (guards.waits and (guards.replicas or guards.has_snapshot(job.step) or followed)),
+        else guards.restarts_left > 0 or (guards.waits and (guards.slots or guards.has_snapshot(job.step))),
         f"{plural(parked, 'spare')} for a node's {needed} ranks" if parked else "no spare": followed
         or parked >= needed
         or _is_workstation(picture),
