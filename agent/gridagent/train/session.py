@@ -645,7 +645,7 @@ class Session:
             if not is_resting:
                 self.snapshots.step_ended(self._rank_needs(), is_healthy=is_healthy)
             if is_healthy:
-                self._slots.step_ended()
+                self.snapshots.take_slot()
             if not self.runtime.is_live:
                 self._slot_rounds.step_ended(is_healthy=is_healthy)
         if not (is_resting and self.runtime.step % _NOTICE_STEPS and self._modes.choice):

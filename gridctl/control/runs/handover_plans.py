@@ -39,6 +39,7 @@ from gridctl.runbook.swap.preflight import fatal
 from gridctl.runbook.swap.selection import Selection, refuse_if_fatal, resolve_request, select
 from gridctl.runbook.swap.sources import StoredSnapshots
 
+_PLANS_READ = 8
 _UNKNOWN = "it is unknown whether the Job survives the eviction of a pod that its ranks have left"
 
 
@@ -118,7 +119,16 @@ async def plan_handover(inputs: Inputs, request: Request) -> Plan:
         copies = await snapshot_copies(fleet.ops, job, order.series, nodes, slots=slots)
     last = fleet.steps.before(job.name, (rank.rank for rank in job.ranks), job.epoch + 1, 1)
     streamed_steps = {rank: entries[-1].step for rank, entries in last.items() if entries}
-    return await _plan_handover(inputs, request, StoredSnapshots(copies, streamed_steps))
+    forgotten = frozenset(missed.session for rank in job.ranks for missed in nodes[rank.node].missed)
+    stored = StoredSnapshots(copies, streamed_steps, _former_nodes(fleet.state, job), forgotten)
+    return await _plan_handover(inputs, request, stored)
+
+
+def _former_nodes(state: JournalState, job: Job) -> dict[tuple[int, int], str]:
+    """See `StoredSnapshots`. The newest plan counts, since an earlier job may have had the same name."""
+    runs = state.runs_of(job.name)
+    plans = [state.plan(run.plan.id) for run in runs if run.plan.moves_job][-_PLANS_READ:]
+    return {(plan.epoch_from, move.rank): move.origin for plan in plans for move in plan.moves}
 
 
 def have_slots_failed(state: JournalState, job: Job) -> bool:

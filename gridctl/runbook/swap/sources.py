@@ -16,6 +16,8 @@ from gridctl.model.plans import Request, Source
 
 STANDBY = "standby"
 _STEPS_NAMED = 8
+#: Slots are looked for on the nodes that ranks have left in so many handovers.
+_MOVES_MAX = 4
 
 
 class Copy(msgspec.Struct, frozen=True):
@@ -32,6 +34,10 @@ class StoredSnapshots(msgspec.Struct, frozen=True):
     copies: Sequence[Copy]
     #: By rank, the last step in its node's stream. A lost node's last status is older.
     streamed_steps: Mapping[int, int] = {}
+    #: By generation and rank, the node from which a handover was to move that rank.
+    former_nodes: Mapping[tuple[int, int], str] = {}
+    #: The sessions of dead ranks whose agent has restarted since, and so has lost their slots.
+    forgotten: frozenset[str] = frozenset()
 
 
 class StateSources(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,12 +134,12 @@ def _newer_slots(
     names_step = request.step >= 0 or request.before_step >= 0 or request.traits.rolls_back
     if names_step or request.source in TIERS or job.state != "standing":
         return {}
-    believed = _believed_holders(request, job)
+    believed = _believed_holders(request, job, stored.forgotten)
     slots = [
         copy
         for copy in stored.copies
         if copy.snapshot.tier == SLOT
-        if copy.is_held or (copy.node, copy.snapshot.sender) == believed.get(copy.snapshot.rank)
+        if copy.is_held or _is_believed(copy, job, believed, stored.former_nodes)
         if _is_in_history(copy.snapshot, job)
     ]
     sets = _complete_sets(slots, job)
@@ -152,7 +158,21 @@ def _newer_slots(
     return best if best and (back is None or _step(best) > _step(back)) else {}
 
 
-def _believed_holders(request: Request, job: Job) -> dict[int, tuple[str, str]]:
+def _is_believed(
+    copy: Copy, job: Job, believed: Mapping[int, tuple[str, str]], former_nodes: Mapping[tuple[int, int], str]
+) -> bool:
+    """A new process may die before its first slot. Those of the rank's earlier process then count."""
+    slot = copy.snapshot
+    moves = ((epoch, slot.rank) for epoch in range(max(slot.epoch, job.epoch - _MOVES_MAX), job.epoch))
+    former = next(filter(None, map(former_nodes.get, moves)), None)
+    if former is None:
+        return (copy.node, slot.sender) == believed.get(slot.rank)
+    if slot.sender:
+        return slot.sender == former and any(r.node == copy.node and r.state == "standing" for r in job.ranks)
+    return copy.node == former
+
+
+def _believed_holders(request: Request, job: Job, forgotten: frozenset[str]) -> dict[int, tuple[str, str]]:
     """Return, by rank, the only node whose slots count, and who must have sent them there.
 
     A slot has no signature. So that is the rank's own node while it answers: it alone knows whether the rank
@@ -164,7 +184,7 @@ def _believed_holders(request: Request, job: Job) -> dict[int, tuple[str, str]]:
     believed = {}
     for rank in job.ranks:
         order = rank.protection.replication
-        if not (request.assume_dead and rank.node == request.node):
+        if not (request.assume_dead and rank.node == request.node) and rank.session not in forgotten:
             believed[rank.rank] = (rank.node, "")
         elif order and order.buddy in waiting:
             believed[rank.rank] = (order.buddy, rank.node)

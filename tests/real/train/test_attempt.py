@@ -1,6 +1,8 @@
-"""All ranks repeat an aborted step, or all apply it, and the job stays bit-identical."""
+"""All ranks leave an aborted step and go back to their slots, and the job stays bit-identical."""
 
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 import msgspec
@@ -8,8 +10,10 @@ import pytest
 
 from gridagent.wire import RankStatus, SessionReport
 from support.fleets.agents import DEADLINE_S, Agent, wait_for
-from support.fleets.fleet import Job, Run, TrainingFleet, assert_same
-from support.fleets.standbys import MOMENTS
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import Drill, drill, supervised
+from support.fleets.fleet import Job, Run, TrainingFleet
+from support.fleets.standbys import MANY_FAULTS, MOMENTS
 from support.marks import in_full, in_rotation
 
 
@@ -19,93 +23,86 @@ def disturbed(job: Job, *words: str, **environment: str) -> Job:
     return replace(job, args=args, env=tuple(environment.items()))
 
 
-def test_broken_process_groups_lose_no_step_and_stay_bit_identical(trained: TrainingFleet) -> None:
-    """BatchNorm, dropout, clipping, a schedule. At each moment rank 1's groups break, and later rank 0's."""
-    job = Job("ddp")
-    places = [(moment, rank) for rank in (1, 0) for moment in MOMENTS]
-    faults = [f"fault=drop:{moment}:{3 + 2 * turn}:{rank}" for turn, (moment, rank) in enumerate(places)]
-    run = trained.start(disturbed(job, "regroup", *faults), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
-    for rank in range(3):
-        log = (run.folder / f"rank-{rank}.log").read_text()
-        assert log.count(f"rank {rank} is blocked") == len(faults), log
+@contextmanager
+def surviving(crashing: CrashFleet, job: Job, *faults: str) -> Iterator[Run]:
+    """The job's connections break at each MOMENT:STEP:RANK. Its losses and final state stay the same."""
+    words = [f"fault=drop:{fault}" for fault in faults]
+    with supervised(Drill(crashing, job, ["attempt", *words], "watch_steps = 1\n" + MANY_FAULTS)) as it:
+        it.run.wait_step(4)
+        it.run.wait_sessions()
+        it.release()
+        it.recover_stalls(len(faults))
+        assert it.finish() == 0
+        yield it.run
 
 
-@pytest.mark.parametrize("moment", [*in_full("backward"), *in_rotation("voted", "forward", "vote")])
-def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment: str) -> None:
+def survives(crashing: CrashFleet, job: Job, *faults: str) -> None:
+    with surviving(crashing, job, *faults):
+        pass
+
+
+@pytest.mark.parametrize("rank", [1, *in_rotation(0)])
+def test_broken_process_groups_lose_no_step_and_stay_bit_identical(crashing: CrashFleet, rank: int) -> None:
+    """BatchNorm, dropout, clipping, a schedule. The rank's groups break at each moment."""
+    faults = [f"{moment}:{6 + 6 * turn}:{rank}" for turn, moment in enumerate(MOMENTS)]
+    with surviving(crashing, Job("ddp"), *faults) as run:
+        for other in range(3):
+            log = (run.folder / f"rank-{other}.log").read_text()
+            assert log.count(f"rank {other} is blocked") == len(faults), log
+
+
+@pytest.mark.parametrize("moment", [*in_full("backward"), *in_rotation("tail", "forward", "slot")])
+def test_accumulation_clipping_and_a_grad_scaler(crashing: CrashFleet, moment: str) -> None:
     """An accumulation window has three batches and may span two epochs; one step overflows."""
-    job = Job("mixed", steps=24)
-    faults = [f"fault=drop:{moment}:{step}:{rank}" for step, rank in ((3, 1), (10, 2), (14, 0))]
-    run = trained.start(disturbed(job, "regroup", *faults), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
+    survives(crashing, Job("mixed"), f"{moment}:5:1", f"{moment}:10:2", f"{moment}:16:0")
 
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("args", [("between",), *in_rotation(((),))], ids=str)
 def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
-    trained: TrainingFleet, args: tuple[str, ...]
+    crashing: CrashFleet, args: tuple[str, ...]
 ) -> None:
-    job = Job("unsynced", args, steps=16)
-    run = trained.start(disturbed(job, "regroup", "fault=drop:synced:9:1"), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
-
-
-@pytest.mark.rotating
-@pytest.mark.parametrize("args", [(), ("swallowing",)], ids=str)
-def test_an_aborted_backward_pass_stops_early(trained: TrainingFleet, args: tuple[str, ...]) -> None:
-    job = Job("deep", args, steps=16, script="reducers.py")
-    run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
-    assert "rank 1 is blocked" in run.logs()
-    assert len((run.folder / "ends-1.txt").read_text()) == job.steps
+    survives(crashing, Job("unsynced", args), "synced:9:1")
 
 
 @pytest.mark.rotating
 @pytest.mark.parametrize(("args", "moment"), [((), "start"), (("norm",), "buffers")], ids=str)
 def test_a_step_that_is_aborted_at_its_start_computes_nothing(
-    trained: TrainingFleet, args: tuple[str, ...], moment: str
+    crashing: CrashFleet, args: tuple[str, ...], moment: str
 ) -> None:
-    job = Job("counted", args, steps=16, script="reducers.py")
-    run = trained.start(disturbed(job, "regroup", f"fault=drop:{moment}:9:1"), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
-    assert "rank 1 is blocked" in run.logs()
-    assert len((run.folder / "forwards-1.txt").read_text()) == job.steps
+    with surviving(crashing, Job("counted", args, script="reducers.py"), f"{moment}:9:1") as run:
+        assert "rank 1 is blocked" in run.logs()
+        assert len((run.folder / "forwards-1.txt").read_text()) == run.steps(1)
 
 
 @pytest.mark.rotating
-def test_a_replica_that_is_frozen_in_the_aborted_step_is_left_alone(
-    trained: TrainingFleet,
-) -> None:
-    job = Job("adversarial", steps=16, script="reducers.py")
-    run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
-    assert (run.folder / "rank-1.log").read_text().count("rank 1 is blocked") == 1
+def test_a_replica_that_is_frozen_in_the_aborted_step_is_left_alone(crashing: CrashFleet) -> None:
+    with surviving(crashing, Job("adversarial", script="reducers.py"), "backward:9:1") as run:
+        assert (run.folder / "rank-1.log").read_text().count("rank 1 is blocked") == 1
 
 
 KINDS = [
     *in_full(Job("fsdp")),
     *in_rotation(
-        Job("ddp", ("torchdata",), steps=24),
-        Job("scaler", ("float16",), steps=24),
-        Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
-        Job("twice", steps=24, script="reducers.py"),
-        Job("seldom", steps=24, script="reducers.py"),
-        Job("compiled", steps=24, script="reducers.py"),
-        Job("ema", steps=24),
-        Job("buckets", steps=24),
-        Job("two_ddp", steps=24),
-        Job("unused", steps=24),
-        Job("static", steps=24),
-        Job("functional", steps=24),  # collectives from C++, which are the script's own
+        Job("ddp", ("torchdata",)),
+        Job("scaler", ("float16",)),
+        Job("late_group", ("3",)),  # the script itself reduces within the step
+        Job("twice", script="reducers.py"),
+        Job("seldom", script="reducers.py"),
+        Job("compiled", script="reducers.py"),
+        Job("ema"),
+        Job("buckets"),
+        Job("two_ddp"),
+        Job("unused"),
+        Job("static"),
+        Job("functional"),  # collectives from C++, which are the script's own
     ),
 ]
 
 
 @pytest.mark.parametrize("job", KINDS, ids=lambda job: "-".join((job.kind, *job.args)))
-def test_aborted_steps_are_repeated_in_every_kind_of_training(trained: TrainingFleet, job: Job) -> None:
-    faults = ("fault=drop:start:9:1", "fault=drop:late:15:2", "fault=drop:voted:18:0")
-    run = trained.start(disturbed(job, "regroup", *faults), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
+def test_aborted_steps_are_repeated_in_every_kind_of_training(crashing: CrashFleet, job: Job) -> None:
+    survives(crashing, job, "start:9:1", "late:15:2", "tail:21:0")
 
 
 def status_of(agent: Agent, job: str) -> RankStatus:
@@ -130,8 +127,8 @@ def wait_stalled(run: Run) -> None:
     ("moment", "world"),
     [
         ("tail", 4),
-        *in_rotation(("start", 3), ("vote", 3), ("backward", 3), ("voted", 3)),
-        *in_rotation(("forward", 4), ("late", 4), ("memory", 4)),
+        *in_rotation(("start", 3), ("ended", 3), ("backward", 3), ("slot", 3)),
+        *in_rotation(("forward", 4), ("late", 4)),
     ],
 )
 def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
@@ -141,7 +138,7 @@ def test_survivors_of_a_killed_rank_stall_and_exit_if_it_is_not_replaced(
     run = kill(trained, Job("ddp", world=world, steps=24), moment, GRIDAGENT_HOLD_S="6", ZOO_TIMEOUT_S="3600")
     wait_stalled(run)
     statuses = [status_of(holder.agent, run.name) for holder in run.ranks.values()]
-    assert {status.step for status in statuses} == ({10} if moment in ("tail", "voted") else {9})
+    assert {status.step for status in statuses} == ({10} if moment in ("tail", "ended", "slot") else {9})
     for rank, holder in run.ranks.items():
         assert holder.process.wait(DEADLINE_S) == 75
         log = (run.folder / f"rank-{rank}.log").read_text()
@@ -165,14 +162,12 @@ def test_a_stalled_rank_answers_describe(trained: TrainingFleet) -> None:
 
 
 @pytest.mark.rotating
-def test_a_collective_after_the_vote_cannot_be_repeated(trained: TrainingFleet) -> None:
-    """Rank 1 dies before the collective; the others have applied the step, and log that as they exit."""
-    run = kill(trained, Job("reduced", steps=24), "tail")
-    for rank, holder in run.ranks.items():
-        assert holder.process.wait(DEADLINE_S) == 75
-        log = (run.folder / f"rank-{rank}.log").read_text()
-        assert "a collective failed after step 9 was applied" in log
-        assert "which cannot be repeated; exiting so that the scheduler can requeue the job" in log
+def test_a_death_before_a_collective_that_follows_the_update(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("reduced"), "tail:1") as it:
+        it.strike(1)
+        it.wait_stalled()
+        it.do(runbook="recover-rank")
+        assert it.finish() == 0
 
 
 @pytest.mark.rotating
@@ -205,10 +200,11 @@ def test_a_wrong_argument_raises_and_is_not_taken_for_a_dead_peer(trained, where
 
 
 @pytest.mark.rotating
-def test_a_swap_of_a_script_that_makes_attempts(trained: TrainingFleet) -> None:
+def test_a_swap_of_a_script_that_makes_attempts(crashing: CrashFleet) -> None:
     """The spare warms up in the same script; afterwards its steps are attempts like all others'."""
-    job = Job("mixed", steps=36)
-    run = trained.start(disturbed(job, "regroup", "fault=drop:backward:30:0"))
-    report = trained.handover(run, [1]).swap()
-    assert report.outcome == "commit", (report, run.logs())
-    assert_same(run, run.finish(), trained.control(job))
+    with drill(crashing, Job("mixed", ("fault=drop:backward:told:0",))) as it:
+        it.do(node="n2")
+        it.strike()
+        it.wait_stalled()
+        it.do(runbook="recover-rank")
+        assert it.finish() == 0

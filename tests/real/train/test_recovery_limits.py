@@ -23,14 +23,14 @@ def job_of(kind: str, *args: str) -> Job:
 
 #: (job, fault, outcome, part of the reason)
 CASES = [
-    # state that only the dead rank had, changed after its last vote
+    # state that only the dead rank had, changed after its gradients
     (job_of("best0"), "kill:late:9:0", "recovered", ""),
-    (job_of("best0"), "kill:tail:9:0", "refused", "changes totals between the vote and end_step"),
+    (job_of("best0"), "kill:tail:9:0", "recovered", ""),
     (job_of("ninth"), "kill:late:9:1", "recovered", ""),
     # a buffer that changes without a version
     (job_of("codebook"), "kill:late:9:1", "recovered", ""),
-    # a batch that cannot be replayed
-    (job_of("inplace", "numpy"), "kill:late:9:1", "ended", "changed a batch in place"),
+    # a batch that the script changes
+    (job_of("inplace", "numpy"), "kill:late:9:1", "recovered", ""),
     # collectives between two steps, which a new process makes again
     (job_of("epoch"), "kill:late:11:1", "recovered", ""),
     # code between two attempts, which runs a second time
@@ -38,18 +38,18 @@ CASES = [
     # module attributes other than parameters and buffers
     (job_of("flags"), "kill:late:9:1", "recovered", ""),
     # more of each kind
-    (job_of("behind", "moments"), "kill:late:9:1", "refused", "between end_step and the next batch"),
-    (job_of("moments"), "kill:late:9:1", "ended", "the optimizers' state was changed before their step"),
+    (job_of("behind", "moments"), "kill:late:9:1", "recovered", ""),
+    (job_of("moments"), "kill:late:9:1", "recovered", ""),
     (job_of("behind", "rate"), "kill:late:9:1", "recovered", ""),
-    (job_of("behind", "data"), "kill:late:9:1", "failed", "between two attempts, which cannot be undone"),
+    (job_of("behind", "data"), "kill:late:9:1", "recovered", ""),
     (job_of("two_loaders"), "kill:late:9:1", "ended", "do not come through session.batches()"),
-    (job_of("stage"), "kill:vote:9:1", "ended", "reuses the previous batch's memory"),
-    (job_of("head"), "kill:late:9:1", "refused", "no other rank has its shard"),
-    (job_of("bank"), "kill:late:9:1", "refused", "holds a large tensor"),
+    (job_of("stage"), "kill:ended:9:1", "recovered", ""),
+    (job_of("head"), "kill:late:9:1", "recovered", ""),
+    (job_of("bank"), "kill:late:9:1", "recovered", ""),
     (job_of("ema8"), "kill:late:9:1", "recovered", ""),
     (job_of("rng0"), "kill:late:9:0", "recovered", ""),
     (job_of("bigbn"), "kill:late:9:1", "recovered", ""),
-    (job_of("inplace", "obj"), "kill:late:9:1", "ended", "changed a batch in place"),
+    (job_of("inplace", "obj"), "kill:late:9:1", "recovered", ""),
     (job_of("loop", "plain"), "kill:late:9:1", "ended", "did not come through session.batches()"),
     (job_of("loop", "draw"), "kill:late:9:1", "ended", "did not come through session.batches()"),
     (job_of("epoch"), "kill:late:12:1", "recovered", ""),
@@ -71,7 +71,7 @@ def test_recovery_is_bit_identical_or_reports_why_not(
         result, message = outcome(client, run, f"n{rank + 1}")
         if result == "recovered":
             run.ranks[rank], run.left = run.left[0], []
-            assert_same(run, run.finish(), control)
+            assert_same(run, run.finish(), control, recoveries=1)
         assert (result, why in message + run.logs()) == (ends, True), (result, message, run.logs())
 
 

@@ -7,16 +7,21 @@ import pytest
 from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model import fleet as model
-from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import Incident
-from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet
-from support.fleets.fleet import Job, Run, assert_same
-from support.fleets.recoveries import apply, ended_run, wait_stalled, watched
+from support.fleets.drill import Drill, drill
+from support.fleets.fleet import Job, Run
 from support.fleets.swap_fleet import wait_for
 
-JOB = Job("ddp", steps=24)
-FAULT = "kill:late:9:1"
+JOB = Job("ddp")
+FAULT = "late:1"
+
+
+def lose_rank_1(it: Drill) -> None:
+    it.run.pace(0.2)
+    it.wait_for_sent_slots()
+    it.strike(1)
+    it.wait_stalled()
 
 
 def rank_1(client: Client, run: Run, state: str) -> bool:
@@ -31,49 +36,31 @@ def rank_1(client: Client, run: Run, state: str) -> bool:
 
 @pytest.mark.matrix
 def test_the_agent_of_the_dead_rank_restarts(crashing: CrashFleet) -> None:
-    control = crashing.control(JOB)
-    with watched(crashing, JOB, FAULT) as (client, run):
-        assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
-        wait_stalled(client, run)
-        wait_for("there is an incident", lambda: client.view("incidents", Incident))
+    """The rank's own slots end with that agent, so those at its buddy serve."""
+    with drill(crashing, JOB, FAULT) as it:
+        lose_rank_1(it)
+        wait_for("there is an incident", lambda: it.client.view("incidents", Incident))
         agent = crashing.agents["n2"]
         agent.end(signal.SIGKILL)
-        wait_for("the node is silent", lambda: rank_1(client, run, "unknown"))
+        wait_for("the node is silent", lambda: rank_1(it.client, it.run, "unknown"))
         agent.start("--allow-damage")
-        status = agent.client().status()
-        assert (status.ranks, [mark.split()[0] for mark in status.marks.values()]) == ([], ["9"])
-        wait_for("the new agent reports the rank lost", lambda: rank_1(client, run, "lost"))
-        plan = apply(client, run, "n2")
+        assert agent.client().status().ranks == []
+        wait_for("the new agent reports the rank lost", lambda: rank_1(it.client, it.run, "lost"))
+        plan = it.do(node="n2")
         assert [(move.dead, move.origin) for move in plan.moves] == [(True, "n2")]
         assert plan.bit_identical, plan.blockers
-        run.ranks[1], run.left = run.left[0], []
-        assert_same(run, run.finish(), control)
+        assert it.finish() <= plan.cost.steps_lost
 
 
-@pytest.mark.matrix
 def test_an_unreachable_node_is_recovered_only_with_assume_dead(crashing: CrashFleet) -> None:
-    """Its agent is gone too, so it cannot report how the rank was launched."""
-    control = crashing.control(JOB)
-    with watched(crashing, JOB, FAULT) as (client, run):
-        assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
-        wait_stalled(client, run)
-        agent = crashing.agents["n2"]
-        agent.end(signal.SIGKILL)
-        try:
-            wait_for("the node is silent", lambda: rank_1(client, run, "unknown"))
-            with pytest.raises(Refused, match="is unreachable") as refused:
-                client.plan(Request(node="n2", job=run.name, who="ann"))
-            assert any("--assume-dead" in blocker.text for blocker in refused.value.blockers)
-            wait_for(
-                "there is an incident",
-                lambda: [i for i in client.view("incidents", Incident) if i.node == "n2"],
-            )
-            plan = client.plan(Request(node="n2", job=run.name, who="ann", assume_dead=True))
-            assert "is unreachable and is assumed dead." in plan.notes[0]
-            made = client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="it burns", typed="n2"))
-            ended = wait_for("the run ends", lambda: ended_run(client, made.id))
-            assert ended.state == "done", (ended.text, run.logs())
-            run.ranks[1], run.left = run.left[0], []
-            assert_same(run, run.finish(), control)
-        finally:
-            agent.start("--allow-damage")
+    """Nobody has set anything up. Its agent is gone too, so it cannot report how the rank was launched."""
+    with drill(crashing, JOB, FAULT) as it:
+        lose_rank_1(it)
+        crashing.agents["n2"].end(signal.SIGKILL)
+        wait_for("the node is silent", lambda: rank_1(it.client, it.run, "unknown"))
+        with pytest.raises(Refused, match="is unreachable") as refused:
+            it.plan(node="n2")
+        assert any("--assume-dead" in blocker.text for blocker in refused.value.blockers)
+        plan = it.do(node="n2", assume_dead=True)
+        assert "is unreachable and is assumed dead." in plan.notes[0]
+        assert it.finish() <= plan.cost.steps_lost

@@ -14,13 +14,11 @@ from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill
 from support.fleets.fleet import Job
-from support.fleets.standbys import MOMENTS, YES, chosen, named
+from support.fleets.standbys import MANY_FAULTS, MOMENTS, YES, chosen, named
 from support.fleets.swap_fleet import wait_for
 
 MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
 TAKEN_OVER = (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4))
-#: So many faults within a minute would rightly trip the breaker and quarantine the nodes.
-MANY_FAULTS = "caps = {rack_hour = 32, fleet_hour_min = 32}\nquarantine.faults_30d = 1000\n"
 
 
 @pytest.mark.rotating
@@ -53,7 +51,9 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moments:
             it.do(runbook="standby-add", rank=0)
             it.strike_only(f"{moment}:0")
             plan = it.wait_recovered(epoch=turn + 1)
-            assert (chosen(plan), plan.cost.steps_lost) == (["standby"], 0), moment
+            # The others may have ended the step in which the rank dies, but the rank has not.
+            assert chosen(plan) == ["standby"] or moment == "slot", moment
+            assert plan.cost.steps_lost <= (moment in MOMENTS[4:]), moment
         assert it.finish() == 0
 
 
@@ -127,7 +127,7 @@ def test_a_freeze_blocks_a_takeover_and_a_frozen_standby_is_dropped(crashing: Cr
         it.hold()
         it.kill(2)
         it.release()
-        assert chosen(it.wait_recovered(epoch=2)) == ["replica"]
+        assert chosen(it.wait_recovered(epoch=2)) == ["slot"]
         assert it.finish() == 0
         assert "rank 2 lost its hot standby" in it.run.logs()
 

@@ -126,7 +126,6 @@ class Cell:
         self.dead = 2 if victim == "survivor" else 1  #: the rank without a process, if the others stall
         self.fresh: Holder | None = None  #: the spare of the second plan, if there was one
         self.second: Plan | None = None
-        self.killed_in: tuple[int, int] | None = None  #: see `assert_same`
         self.run_id = ""
         self.held = self._party(point.held.split("@")[0])
 
@@ -163,7 +162,7 @@ class Cell:
         else:
             self._check_one_owner()
             self._check_sockets(before)
-            assert_same(self.job, self._finish(), self.control, self.killed_in)
+            assert_same(self.job, self._finish(), self.control, recoveries=int(self.second is not None))
         self.client.stop()
         assert verify(self.home.journal).ok
 
@@ -321,7 +320,6 @@ class Cell:
 
     def _recover(self) -> None:
         """A second plan for the node: a fresh spare takes the dead rank over."""
-        self.killed_in = (self.dead, self.job.steps(self.dead))
         wait_for("no spare is left", partial(no_spare, self.spare.agent.client()))
         self.fresh = self.fleet.park(self.job)
         self.job.left = [self.fresh]

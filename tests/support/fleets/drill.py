@@ -22,7 +22,7 @@ from gridctl.model.runs import ENDS
 from gridctl.model.runs import Run as OperatorRun
 from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet, no_spare
-from support.fleets.fleet import Holder, Job, Run, Trace
+from support.fleets.fleet import REPEATED_STEPS_MAX, Holder, Job, Run, Trace
 from support.fleets.swap_fleet import controller_of, ended, wait_for
 
 ENDLESS = 100_000
@@ -46,6 +46,7 @@ class Drill:
         self.run: Run = fleet.start(replace(self.job, args=(*job.args, *words)), hold=4)
         self.run.pace(PACE_S)
         self.dead: list[Holder] = []
+        self._from_slots: set[str] = set()  #: the runs that have recovered the job from its slots
 
     def park(self, node: int = 0) -> Holder:
         self.run.left.append(self.fleet.park(self.run, node))
@@ -97,6 +98,13 @@ class Drill:
     def run_of(self, plan: Plan) -> OperatorRun:
         return next(run for run in self.client.view("runs", OperatorRun) if run.plan == plan.id)
 
+    def recover_stalls(self, count: int) -> None:
+        """Recover the job each time that its connections break. No process dies, so it needs no spare."""
+        for epoch in range(count):
+            wait_for("it is recovered", lambda at=epoch: (job := self.job_view()) and job.epoch == at)
+            self.wait_stalled()
+            self.do(runbook="recover-rank")
+
     def wait_recovered(self, epoch: int = 1) -> Plan:
         """Wait until an automatic run has brought the job to that generation; return its plan."""
 
@@ -120,6 +128,8 @@ class Drill:
             self.client.resume(run, Gate(who="ann", reason="drill", yes=True))
             found = ended(self.client, run)
         plan = self.client.get("plan", found.plan, Plan)
+        if plan.uses_slots and found.state == "done":
+            self._from_slots.add(run)
         for move in plan.moves if plan.has_cutover and found.state == "done" else []:
             (new,) = [item for item in self.run.left if item.session == move.target.session]
             self.run.left.remove(new)
@@ -199,19 +209,19 @@ class Drill:
         return self.run.trace(), _controls[job, last]
 
     def finish(self) -> int:
-        """Every loss and final digest must be the undisturbed run's. Returns the steps done twice."""
+        """Every loss and final digest must be the undisturbed run's. Returns `repeated_steps`."""
         trace, control = self.traces()
         for rank, lines in trace.losses.items():
             assert not (wrong := set(lines) - set(control.losses[rank])), (rank, sorted(wrong)[:3])
-            # A process that dies after its update does not write the loss of that step.
-            assert len(set(control.losses[rank]) - set(lines)) <= len(self.dead)
+            assert set(lines) == set(control.losses[rank])
         assert all(control.digests.values())
         assert trace.digests == control.digests
         return self.repeated_steps()
 
     def repeated_steps(self) -> int:
-        """Return how many steps were done twice so far."""
-        return max(len(lines) - len(set(lines)) for lines in self.run.trace().losses.values())
+        """Return how many steps were done twice so far, beyond what each recovery from slots may repeat."""
+        repeated = max(len(lines) - len(set(lines)) for lines in self.run.trace().losses.values())
+        return max(0, repeated - REPEATED_STEPS_MAX * len(self._from_slots))
 
 
 @contextmanager

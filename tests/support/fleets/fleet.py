@@ -46,6 +46,8 @@ class Trace:
     digests: dict[int, dict[str, str]] = field(default_factory=dict)  #: rank -> category -> digest at the end
 
 
+#: By a recovery from slots, of a job without a budget: the running step, and one more.
+REPEATED_STEPS_MAX = 2
 _controls: dict[tuple[type, int, Job], Trace] = {}
 
 
@@ -337,19 +339,18 @@ def _sessions_left(leaders: list[int]) -> list[int]:
     return left
 
 
-def assert_same(run: Run, trace: Trace, control: Trace, killed_in: tuple[int, int] | None = None) -> None:
-    """Every loss of every rank, every digest of the final state, no step lost or repeated.
+def assert_same(run: Run, trace: Trace, control: Trace, recoveries: int = 0) -> None:
+    """Every loss of every rank, and every digest of the final state. No step is lost.
 
-    `killed_in`: a rank and the first step whose loss its killed process had not written. That one line may
-    be missing: if the process had voted, the step counts and nobody repeats it.
+    Each of the `recoveries` may repeat the running step and one more, with the same losses.
     """
     for rank in range(run.job.world):
-        steps = [line.split()[0] for line in trace.losses[rank]]
-        wanted, losses = [str(step) for step in range(run.job.steps)], list(control.losses[rank])
-        if killed_in and killed_in[0] == rank and steps != wanted:
-            del wanted[killed_in[1]], losses[killed_in[1]]
-        assert steps == wanted, f"rank {rank} lost or repeated a step: {steps}"
-        pairs = zip(trace.losses[rank], losses, strict=True)
+        written = trace.losses[rank]
+        once = list(dict.fromkeys(written))
+        steps = [line.split()[0] for line in once]
+        assert steps == [str(step) for step in range(run.job.steps)], f"rank {rank} has the steps {steps}"
+        assert len(written) - len(once) <= REPEATED_STEPS_MAX * recoveries, f"rank {rank} wrote {written}"
+        pairs = zip(once, control.losses[rank], strict=True)
         differing = [pair for pair in pairs if pair[0] != pair[1]]
         assert not differing, f"rank {rank}: first differing loss {differing[0]} (disturbed, undisturbed)"
         wrong = [

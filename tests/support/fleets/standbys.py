@@ -14,6 +14,8 @@ MOMENTS = ("start", "forward", "backward", "late", "tail", "ended", "slot")
 
 
 EVERY = 5
+#: So many faults within a minute would rightly trip the breaker and quarantine the nodes.
+MANY_FAULTS = "caps = {rack_hour = 32, fleet_hour_min = 32}\nquarantine.faults_30d = 1000\n"
 
 
 def chosen(plan: Plan) -> list[str]:

@@ -4,8 +4,8 @@ usage: steered.py FOLDER STEPS SCRIPT ARGS. The script gets FOLDER/out and ARGS.
 
 limit     no rank goes beyond this boundary, except as far as a handover needs it
 cutover   "PHASE LENGTH": a cutover's boundary is PHASE modulo LENGTH
-kill      "RANK STEP MOMENT": that rank kills itself, once. MOMENT is step (before the update), tail (after the
-          optimizer), ended (STEP has just ended) or collective (at its second collective after STEP)
+kill      "RANK STEP MOMENT": that rank kills itself, once. MOMENT is step (before the update), tail (after
+          the optimizer), ended (STEP has just ended) or collective (at its second collective after STEP)
 at-R-S    made by rank R when it waits at boundary S
 """
 

@@ -108,6 +108,7 @@ class Snapshots:
         self._folder = Path()
         self._keys = snapshot_file.WriterKeys()
         self._agreement: Agreement | None = None  #: None until the ranks meet
+        self._stripes: Split | None = None  #: of the slots, as the ranks have last agreed
         self._renew_s = 0.0  #: when the basis of the slots is due for renewal
         self._host_copy: HostCopy[StateEntry] | None = None
         self._storing: threading.Thread | None = None
@@ -179,6 +180,17 @@ class Snapshots:
         if is_healthy and not runtime.step % order.cadence.memory_steps:
             self.wait_for_copy()
             self._take(order, None)
+
+    def take_slot(self) -> None:
+        """Write a slot if one is due. If the state has outgrown the basis, renew that first."""
+        slots = self.slots
+        had_basis = slots.has_basis
+        slots.step_ended()
+        if had_basis and slots.asks_for_basis() and self._stripes is not None:
+            slots.suspend()
+            with slots.guard:
+                self._take_basis(self._live_entries(), self._stripes)
+            slots.step_ended()
 
     def leave_boundary(self) -> None:
         """Wait for the other ranks if they have agreed to. A death is then noticed within the attempt."""
@@ -309,17 +321,23 @@ class Snapshots:
     def _give_basis(
         self, entries: list[StateEntry], checksums_by_rank: list[list[int]], began_s: float
     ) -> None:
-        runtime, order = self._runtime, self.replication
-        if order is None or not self.slots.steps:
+        if self.replication is None or not self.slots.steps:
             return
         by_rank = dict(enumerate(checksums_by_rank))
         nodes = {rank: numbers[-1] for rank, numbers in by_rank.items()}
         with self.slots.guard:
-            stripes = splitting.split_for_slots(entries, runtime.rank, by_rank, nodes)
-            taken = wire.Snapshot(order.series, runtime.rank, runtime.generation, runtime.step)
-            self.slots.take_basis(taken, entries, stripes, provenance(runtime.identity))
+            self._stripes = splitting.split_for_slots(entries, self._runtime.rank, by_rank, nodes)
+            self._take_basis(entries, self._stripes)
         apart_s = max(_RENEWAL_S_MIN, (time.monotonic() - began_s) / _RENEWAL_SHARE)
         self._renew_s = math.inf if self.is_budgeted else began_s + apart_s
+
+    def _take_basis(self, entries: list[StateEntry], stripes: Split) -> None:
+        runtime, order = self._runtime, self.replication
+        assert order is not None
+        names = {entry.name for entry in entries}
+        stripes = replace(stripes, elsewhere=[name for name in stripes.elsewhere if name in names])
+        taken = wire.Snapshot(order.series, runtime.rank, runtime.generation, runtime.step)
+        self.slots.take_basis(taken, entries, stripes, provenance(runtime.identity))
 
     def _take(self, replication: wire.Replication, agreement: Agreement | None) -> None:
         """Begin a snapshot. With an `agreement`, all ranks call this, and renew their slots' basis."""

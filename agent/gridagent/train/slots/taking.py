@@ -98,6 +98,10 @@ class Slots:
         return statistics.median(self._costs_s) if len(self._costs_s) >= _COSTS_MIN else 0.0
 
     @property
+    def has_basis(self) -> bool:
+        return self._basis is not None
+
+    @property
     def is_settling(self) -> bool:
         """Whether this rank is about to get a basis, or to know what a slot costs."""
         return self.asks_for_basis() or (self._basis is not None and not self.cost_s)
@@ -154,7 +158,7 @@ class Slots:
 
     def suspend(self) -> None:
         """Take no slot until `take_basis`. The ranks may be about to split their state anew."""
-        self._asks += bool(self.steps) and self._basis is None
+        self._asks = self._asks + 1 if self.steps and self._basis is None else 0
         self._basis = None
 
     def take_basis(
@@ -267,6 +271,8 @@ class Slots:
         if ring.trouble:
             raise ring.trouble
         self._clear_if_missed()
+        if self._connection != runtime.agent.connections:  # a new agent does not hold them
+            raise StructureChanged
         if basis.frozen.may_have_changed() or basis.arrays.has_changed():
             raise StructureChanged
         residents, others = basis.inventory.read()
