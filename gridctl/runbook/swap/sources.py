@@ -143,18 +143,17 @@ def _newer_slots(
         if _is_in_history(copy.snapshot, job)
     ]
     sets = _complete_sets(slots, job)
-    # A standby's state has been compared with its rank's in every step.
-    if of_standbys := next((one for one in sets if _are_held(one, dead)), None):
-        if request.source == STANDBY or of_standbys is sets[0]:
-            return of_standbys
-    elif request.source == STANDBY:
-        return {}
+    of_standbys = next((one for one in sets if _are_held(one, dead)), {})
+    if request.source == STANDBY:
+        return of_standbys
     # Only a repeated step whose losses are known can show state that no copy holds. That is worth one step.
     reported = min(
         rank.step - 1 if rank.state == "standing" else max(rank.step, stored.streamed_steps.get(rank.rank, 0))
         for rank in job.ranks
     )
     best = next((one for one in sets if _step(one) <= reported), sets[0] if sets else {})
+    if of_standbys and _step(of_standbys) >= _step(best):  # it was compared with its rank in every step
+        return of_standbys
     return best if best and (back is None or _step(best) > _step(back)) else {}
 
 

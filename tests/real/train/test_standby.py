@@ -52,7 +52,7 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moments:
             it.strike_only(f"{moment}:0")
             plan = it.wait_recovered(epoch=turn + 1)
             # The others may have ended the step in which the rank dies, but the rank has not.
-            assert chosen(plan) == ["standby"] or moment == "slot", moment
+            assert chosen(plan) == ["standby"], moment
             assert plan.cost.steps_lost <= (moment in MOMENTS[4:]), moment
         assert it.finish() == 0
 
