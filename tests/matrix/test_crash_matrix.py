@@ -52,9 +52,8 @@ Outcomes:
   **returned**: the source has it again, in generation 2.
 * **recovered**: the killed process had the only copy of a rank's state (a survivor, or a source that had not
   finished capturing it), or had just received the rank (a target after the decision to run). The other ranks
-  stall in the aborted step. A second plan for the node brings in a fresh spare, which gets the parameters and
-  optimizer state from a donor replica, and the small state that the dead rank sent to its buddy in its last
-  vote. The same assertions apply: no step is lost or repeated, and the job is bit-identical to the end.
+  stall in the aborted step. A second plan for the node brings in a fresh spare, and all ranks go back to
+  their slots. The same assertions apply, but the running step and one more may be repeated.
 * **requeued**: the killed process was the coordinator, which alone may decide, or a survivor after the
   commit. These cells assert that every process exits by itself, the ranks with a nonzero status so that the
   scheduler requeues the job; that the losses up to then equal those of the undisturbed run; and that the run

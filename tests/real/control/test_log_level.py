@@ -12,7 +12,7 @@ from support.fleets.swap_fleet import ended, gate, parked, swap_fleet, training,
 LINE = re.compile(
     r"gridagent\.trace\[[0-9]+\]: \[job=lm rank=([0-9]+) generation=([0-9]+) step=([0-9]+)\] (.*)"
 )
-VOTING = """
+ATTEMPTING = """
 import torch
 from gridagent.train import Session
 
@@ -97,24 +97,19 @@ def test_a_controller_that_a_command_starts_logs_tracebacks(monkeypatch):
         assert set(re.findall(r"DEBUG ([a-z0-9]+)", log)) == {"gridctl"}
 
 
-def test_a_dead_rank_shows_as_an_abort_after_the_last_vote(monkeypatch, tmp_path):
+def test_a_dead_rank_shows_as_an_abort_in_its_step(monkeypatch, tmp_path):
     monkeypatch.setenv("GRIDAGENT_LOG_LEVEL", "debug")
     script = tmp_path / "train.py"
-    script.write_text(VOTING)
+    script.write_text(ATTEMPTING)
     monkeypatch.setattr("support.fleets.swap_fleet.SCRIPT", script)
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2")
         fleet.train("n1", "n2")
         log = fleet.agents["n1"].home / "rank-0.log"
-        wait_for("a vote has passed", lambda: log.exists() and "step=3] the vote passed" in log.read_text())
+        wait_for("it trains", lambda: log.exists() and "keeps a slot in memory" in log.read_text())
         fleet.processes[1].kill()
         wait_for("rank 0 is blocked", lambda: "is blocked" in log.read_text())
         wait_for("the abort is logged", lambda: "aborted all groups" in log.read_text())
-        lines = traced(log)
-        assert (0, 0, 3, "entering the vote") in lines
-        passed = [step for _, _, step, text in lines if text.startswith("the vote passed")]
-        assert passed == list(range(len(passed)))
-        assert [step for _, _, step, text in lines if text.startswith("aborted all groups")] in (
-            [passed[-1]],
-            [passed[-1] + 1],
-        )
+        blocked_step = int(re.search(r"step ([0-9]+) was aborted", log.read_text())[1])
+        aborts = [line[:3] for line in traced(log) if line[3].startswith("aborted all groups")]
+        assert aborts in ([(0, 0, blocked_step)], [(0, 0, blocked_step - 1)])

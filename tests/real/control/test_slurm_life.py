@@ -109,7 +109,7 @@ def test_the_manuals_script_is_swapped_preempted_loses_a_node_and_reaches_its_ti
         cluster("scontrol", "update", f"NodeName={lost.node}", "State=DOWN", "Reason=Not responding")
         wait_for("it is recovered", lambda: lost.node not in job.nodes())
         job.trains()
-        job.finish(lines_lost_max=1, repeats=True)  # without the lost node, a snapshot goes before a replica
+        job.finish(lines_lost_max=1, repeats=True)
         assert {run["who"] for run in site.data("run", "list")} == {"policy"}
 
 

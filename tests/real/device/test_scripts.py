@@ -79,5 +79,5 @@ def test_recovery_adds_few_waits_for_the_device_to_a_step(fleet, gpus):
 
     with script(fleet, Script(JOBS / "counted_waits.py", auto=True, world=2)) as it:
         it.assert_identical()
-        # Up to three for the vote, two at the step's end, and one for each collective of Trainer's logging.
+        # One before the update, up to four for the slot, and one for each collective of Trainer's logging.
         assert waits(it.run) - waits(fleet.runs[-1]) <= 7

@@ -130,7 +130,7 @@ def test_a_deleted_pod_and_a_node_that_is_cut_off_cost_no_step(release: Release,
         finally:
             cluster.link(node, up=True)
         wait_for("the old process is fenced", lambda: subprocess.run(exists).returncode)
-        job.finish(lines_lost_max=2)
+        job.finish(repeats=True)
 
 
 @pytest.mark.rotating

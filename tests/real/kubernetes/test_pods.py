@@ -69,7 +69,7 @@ def test_a_deleted_pod_is_recovered_and_its_successor_is_the_next_spare(cluster,
         with followed_logs(client.home.state, job.name, 1) as read:
             apply(client, client.plan(Request(node=(left := job.place(1)[1]), to=to)))
             wait_for("the move is followed", lambda: f"--- rank 1 moved from {left} to {to}: " in read())
-            job.finish(lines_lost_max=1)
+            job.finish(repeats=True)
         output = gridctl(client.home.state, "logs", job.name).stdout
         assert re.match(
             rf"--- rank 0 started on {node} ---\n.*^builds its model in pod {pod}$"
@@ -98,7 +98,7 @@ def test_a_container_that_runs_on_a_node_that_is_cut_off_is_fenced(cluster, clie
         assert "fences its process of rank 1" in cluster.kubectl("logs", pod)
         spare_pod(client, job, 1)
         assert [rank.node for rank in in_state(client, "training").ranks] == [job.place(i)[1] for i in (0, 2)]
-        job.finish(lines_lost_max=1)
+        job.finish(repeats=True)
 
 
 @pytest.mark.rotating

@@ -72,7 +72,7 @@ def test_a_job_is_swapped_suspended_preempted_and_loses_a_node(cluster, memory, 
             job.trains()
         finally:
             cluster.link(lost, up=True)
-        job.finish(lines_lost_max=1, repeats=True)  # a snapshot goes before an unproven replica
+        job.finish(lines_lost_max=1, repeats=True)
 
 
 @pytest.mark.rotating

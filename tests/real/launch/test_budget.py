@@ -1,4 +1,4 @@
-"""Under a budget a job stops voting, and a kill takes all ranks back to a snapshot that they have split."""
+"""Under a budget, a kill takes all ranks back to a slot or a snapshot that they have split."""
 
 import json
 import os
@@ -54,7 +54,7 @@ def wait_for_proof_in_sql(machine: Workstation, run: str) -> None:
         pytest.param(TRAINER.with_name("train_lightning.py"), (), id="lightning"),
     ],
 )
-def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, script, arguments) -> None:
+def test_by_default_each_kill_in_short_steps_is_proved(machine, script, arguments) -> None:
     training = Training(machine.folder, script, 2)
     machine.launch("--nproc-per-node=2", command=(*COMMAND, *arguments))
     training.advances()
@@ -78,7 +78,7 @@ def test_by_default_short_steps_have_no_vote_and_each_kill_is_proved(machine, sc
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("arguments", [(), ("--fsdp",)], ids=["ddp", "fsdp2"])
-def test_a_job_without_votes_survives_a_swap_and_then_the_loss_of_a_node(machine, arguments) -> None:
+def test_a_job_survives_a_swap_and_then_the_loss_of_a_node(machine, arguments) -> None:
     training = Training(machine.folder, SESSION, 3)
     size = ("--nnodes=3", "--spares=2")
     nodes = [machine.node(rank, *size, command=(*COMMAND, *arguments)) for rank in range(5)]

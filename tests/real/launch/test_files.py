@@ -116,7 +116,7 @@ def test_a_careless_script_outlives_a_kill_and_a_stop_with_all_its_files(machine
     first.says("gridctl's checkpoints take about")
     training.advances(25)
     if level == "live":
-        first.says("all ranks go back to a snapshot")
+        first.says("all ranks go back to a slot or a snapshot")
         saved = (training.step() + 25) // 20 * 20
         kill_after(machine, saved + 15)
         wait_for("it is past the kill", lambda: training.step() > saved + 16)
@@ -145,7 +145,7 @@ def test_a_careless_script_outlives_a_kill_and_a_stop_with_all_its_files(machine
 def test_a_kill_before_a_snapshot_has_followed_a_save_loses_no_file(machine, victim) -> None:
     training = Training(machine.folder, TRAINER, 2)
     launcher = machine.launch(TWO, COLD, command=(*COMMAND, "refuses", "lucky", victim))
-    launcher.says("all ranks go back to a snapshot")
+    launcher.says("all ranks go back to a slot or a snapshot")
     saved = (training.step() + 50) // 20 * 20
     kill_after(machine, saved)
     training.stop_at(saved + 40)

@@ -1,4 +1,4 @@
-"""A step that cannot be undone goes back to a snapshot, and the repeated steps say whether that was exact."""
+"""Whatever a step does, a kill takes the job back, and the repeated steps say whether that was exact."""
 
 import os
 import re
@@ -10,23 +10,23 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import AGREED, COMMAND, SESSION, Training, Workstation
-from support.fleets.snapshot_steps import wait_for_slots, wait_for_steps_after_a_snapshot
+from support.fleets.snapshot_steps import wait_for_budget, wait_for_slots, wait_for_steps_after_a_snapshot
 
 
 def started(
-    machine: Workstation, kind: str, *, votes: bool = True, checkpoints: str = '"off"', budget: str = ""
+    machine: Workstation, kind: str, *, is_dear: bool = False, checkpoints: str = '"off"', budget: str = ""
 ) -> Training:
-    """Start a job with snapshots, with step-by-step recovery or without."""
+    """Start a job with snapshots, and with a slot in every step unless those are too dear."""
     training = Training(machine.folder, JOBS / "hiding.py", 2)
     (machine.folder / ".gridctl").mkdir()
     snapshots = "" if budget else "snapshots = 10"
-    overhead = budget or ("off" if votes else "0.01%")
+    overhead = budget or ("0.01%" if is_dear else "off")
     (machine.folder / ".gridctl" / "policy.toml").write_text(
         f'[[protect]]\n{snapshots}\ncheckpoints = {checkpoints}\noverhead = "{overhead}"\n'
     )
     machine.launch("--nproc-per-node=2", command=(*COMMAND, kind))
     training.advances(25)
-    wait_for("snapshots", lambda: protection(machine).get("replication"))
+    wait_for("snapshots", lambda: protection(machine)["replication"]["cadence"].get("memory_steps"))
     return training
 
 
@@ -38,10 +38,10 @@ def is_judged(run: dict) -> bool:
     return bool(run["identity"]) and run["state"] == "done" and not run["is_comparing"]
 
 
-def killed(machine: Workstation, kind: str, *, votes: bool = True, **policy: str) -> tuple[Training, dict]:
+def killed(machine: Workstation, kind: str, *, is_dear: bool = False, **policy: str) -> tuple[Training, dict]:
     """Start a job, and have a rank die. Return the job, and the run that has recovered it."""
-    training = started(machine, kind, votes=votes, **policy)
-    wait_for("the kind of recovery", lambda: protection(machine).get("goes_back", False) != votes)
+    training = started(machine, kind, is_dear=is_dear, **policy)
+    wait_for_budget(machine)
     if "budget" in policy:
         wait_for("a slot after every step", lambda: wait_for_slots(machine) == 1)
     (machine.folder / "out" / "kill").touch()
@@ -69,7 +69,7 @@ def check_final_state(machine: Workstation, training: Training, kind: str) -> No
 
 
 @pytest.mark.rotating
-def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(machine) -> None:
+def test_a_step_that_changes_its_parameters_goes_back_and_is_proved(machine) -> None:
     training, run = killed(machine, "change")
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     assert re.search(r"proved for \d+ repeated steps", machine.do("run", "show", run["id"]))
@@ -81,10 +81,10 @@ def test_a_step_that_cannot_be_undone_goes_back_to_a_snapshot_and_is_proved(mach
 
 @pytest.mark.rotating
 @pytest.mark.parametrize(
-    ("kind", "votes"), [("data", True), ("slow", True), ("numpy", True), ("data", False), ("numpy", False)]
+    ("kind", "is_dear"), [("data", False), ("slow", False), ("numpy", False), ("data", True), ("numpy", True)]
 )
-def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kind, votes) -> None:
-    training, run = killed(machine, kind, votes=votes)
+def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kind, is_dear) -> None:
+    training, run = killed(machine, kind, is_dear=is_dear)
     assert run["identity"] == "yes"
     check_final_state(machine, training, kind)
 
@@ -92,21 +92,21 @@ def test_a_write_without_a_version_survives_a_kill_in_the_next_step(machine, kin
 @pytest.mark.rotating
 def test_a_batch_whose_tensors_are_replaced_by_equal_copies_is_repeated(machine) -> None:
     training, run = killed(machine, "copy")
-    assert (run["identity"], run["repeats"]) == ("yes", "not-checked")
+    assert (run["identity"], run["repeats"]) == ("yes", "identical")
     check_final_state(machine, training, "copy")
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("votes", [True, False])
-def test_a_death_after_the_update_goes_back_to_a_snapshot(machine, votes) -> None:
-    training, run = killed(machine, "late", votes=votes)
+@pytest.mark.parametrize("is_dear", [True, False])
+def test_a_death_after_the_update_goes_back(machine, is_dear) -> None:
+    training, run = killed(machine, "late", is_dear=is_dear)
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     check_final_state(machine, training, "late")
 
 
 @pytest.mark.rotating
 def test_a_survivor_that_is_slow_to_go_back_keeps_its_rank(machine) -> None:
-    training, _ = killed(machine, "seek", votes=False)
+    training, _ = killed(machine, "seek", is_dear=True)
     check_final_state(machine, training, "seek")
     assert not (machine.folder / "out" / "died").exists()
     assert "has come back" not in machine.launchers[0].log
@@ -114,9 +114,9 @@ def test_a_survivor_that_is_slow_to_go_back_keeps_its_rank(machine) -> None:
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("votes", [True, False])
-def test_a_death_in_an_optimizers_closure_goes_back_to_a_snapshot(machine, votes) -> None:
-    training, run = killed(machine, "closure", votes=votes)
+@pytest.mark.parametrize("is_dear", [True, False])
+def test_a_death_in_an_optimizers_closure_goes_back(machine, is_dear) -> None:
+    training, run = killed(machine, "closure", is_dear=is_dear)
     assert (run["identity"], run["repeats"]) == ("yes", "identical")
     check_final_state(machine, training, "closure")
 
@@ -124,19 +124,18 @@ def test_a_death_in_an_optimizers_closure_goes_back_to_a_snapshot(machine, votes
 @pytest.mark.rotating
 @pytest.mark.parametrize("kind", ["copy", "update", "data"])
 def test_with_room_in_its_budget_a_job_has_a_slot_of_every_step_and_survives_kills(machine, kind) -> None:
-    training, run = killed(machine, kind, votes=False, budget="100%")
+    training, run = killed(machine, kind, budget="100%")
     assert run["identity"] == "yes"
     wait_for_slots(machine)
     check_final_state(machine, training, kind)
 
 
 @pytest.mark.rotating
-def test_a_loop_with_collectives_between_its_steps_keeps_its_votes_and_says_why(machine) -> None:
-    started(machine, "between", votes=False)
-    wait_for("the order", lambda: protection(machine)["replication"]["cadence"].get("goes_back"))
-    page = " ".join(machine.do("jobs", "train").split())
-    assert "OVER the budget of 0.01 %, since the script calls collectives between most steps" in page
-    assert "no step: the aborted one is repeated" in page
+def test_a_death_in_the_update_of_a_loop_with_collectives_between_its_steps_needs_no_restart(machine) -> None:
+    training, run = killed(machine, "between", is_dear=True)
+    assert (run["identity"], run["repeats"]) == ("yes", "identical")
+    assert protection(machine)["restarts"]["attempt"] == 0
+    check_final_state(machine, training, "between")
 
 
 @pytest.mark.rotating
@@ -146,7 +145,7 @@ def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_
     nodes = [machine.node(at, "--nnodes=2", "--spares=1", command=(*COMMAND, "reshape")) for at in range(3)]
     training.advances(20)
     node = machine.data("jobs", "train")["ranks"][1]["node"]
-    wait_for("no rank votes", lambda: protection(machine)["goes_back"])
+    wait_for_budget(machine)
     plan = wait_for(
         "a plan", lambda: (found := machine.data("swap", "plan", node)) and found.get("id") and found
     )
@@ -163,7 +162,7 @@ def test_a_swap_says_beforehand_that_a_tensor_was_replaced_and_a_snapshot_moves_
 
 
 @pytest.mark.rotating
-def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> None:
+def test_a_repeated_step_that_differs_takes_the_job_down_the_ladder(machine) -> None:
     # Retention must not remove them all in the seconds until the repeated step is compared.
     training, run = killed(machine, "counter", checkpoints="25")
 
@@ -174,7 +173,7 @@ def test_an_aborted_step_that_differs_takes_the_job_down_the_ladder(machine) -> 
         "the last rung", lambda: any(step["name"] == "start" for r in differing() for step in r["steps"])
     )
     first = machine.data("run", "show", run["id"])
-    assert (first["identity"], "first gradient" in first["repeats_text"]) == ("no", True)
+    assert (first["identity"], "in the repeated step" in first["repeats_text"]) == ("no", True)
     (waiting,) = wait_for("a person is told", lambda: machine.data("digest")["waiting"])
     wait_for("the end", lambda: "last rung" in machine.do("incident", "show", waiting["incident"]))
     assert protection(machine)["restarts"]["attempt"] == 1
@@ -211,7 +210,7 @@ def test_a_checkpoint_that_is_far_newer_than_the_snapshots_is_preferred(machine)
     launcher = machine.launch("--nproc-per-node=2")
     training.advances()
     startup_s = time.monotonic() - began_s
-    wait_for("the ranks would go back", lambda: protection(machine).get("goes_back"))
+    wait_for("the order", lambda: protection(machine)["replication"]["cadence"].get("memory_steps"))
     for _ in range(round(startup_s + 25)):  # each for a second or more, since the only snapshot
         training.advances(10)
     os.kill(training.pid(1), signal.SIGKILL)

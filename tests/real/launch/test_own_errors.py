@@ -61,11 +61,12 @@ def test_the_job_trains_on_and_reports_what_fails(machine) -> None:
 
 
 @pytest.mark.rotating
-def test_after_an_error_in_a_meeting_the_job_keeps_its_votes(machine, tmp_path) -> None:
-    target = "replication.agreement:SnapshotAgreement.meet"
+def test_an_error_in_every_meeting_takes_the_job_to_a_lower_level(machine, tmp_path) -> None:
+    target = "replication.agreement:Agreement.meet"
     training = started(machine, target)
     machine.launchers[0].says(f"planted in {target}")
     training.advances(30)
-    assert not protection(machine)["goes_back"]
-    assert finish_in_the_first_processes(machine, training).count("training continues") == 1
+    assert protection(machine)["level"] != "live"
+    training.stop_soon()
+    assert machine.launchers[0].status() == 0
     training.check_against_torchrun(tmp_path / "reference")

@@ -9,6 +9,7 @@ import pytest
 from support.fleets.agents import wait_for
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Training, Workstation, swap_live
+from support.fleets.snapshot_steps import wait_for_budget
 
 
 def prepared(machine: Workstation, monkeypatch, policy: str, script: str = "quantised_loop.py") -> Training:
@@ -43,7 +44,7 @@ def test_a_kill_goes_back_to_a_snapshot_and_then_to_a_checkpoint(machine, monkey
     training = prepared(machine, monkeypatch, 'snapshots = 10\ncheckpoints = 10\noverhead = "0.01%"')
     machine.launch("--nproc-per-node=2", command=(*COMMAND, "Quantised"))
     training.advances(25)
-    wait_for("the job goes back to snapshots", lambda: protection(machine).get("goes_back"))
+    wait_for_budget(machine)
     kill_one(machine, training)
     wait_for("a checkpoint", lambda: (protection(machine).get("saving") or {}).get("step", 0) > 0)
     for pid in [training.pid(0), training.pid(1)]:

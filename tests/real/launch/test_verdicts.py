@@ -14,6 +14,7 @@ from support.fleets.command_line import OnTerminal
 from support.fleets.forkserver import JOBS
 from support.fleets.one_line import COMMAND, Launcher, Training, Workstation
 from support.fleets.planting import plant, status_after_restarts
+from support.fleets.snapshot_steps import wait_for_budget
 
 SAVE_STEPS = 50
 QUICK = {"GRIDCTL_DEMO_STEP_S": "0.04"}
@@ -104,7 +105,7 @@ def test_all_steps_after_a_snapshot_are_compared(machine, bends) -> None:
     training = judged(machine, 2, f'snapshots = {SAVE_STEPS}\ncheckpoints = "off"\noverhead = "0.01%"')
     launcher = machine.launch("--nproc-per-node=2", **QUICK)
     training.advances(20)
-    wait_for("no votes", lambda: machine.data("jobs", "train")["ranks"][0]["protection"].get("goes_back"))
+    wait_for_budget(machine)
     saved = kill_after_a_save(machine, training, bends=bends)
     run = wait_for("the verdict", lambda: verdicts(machine, "differs" if bends else "identical"))[0]
     assert run["identity"] == ("no" if bends else "yes")

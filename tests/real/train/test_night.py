@@ -68,7 +68,7 @@ def test_a_job_without_restarts_is_recovered_live():
         fleet.launch(())
         for fault in ("crash", "stopped", "lost_node"):
             suffer(fleet, fault, rng)
-        assert set(fleet.rungs()) <= {"replica", "snapshot"}
+        assert set(fleet.rungs()) == {"snapshot"}
         assert fleet.differences(fleet.finish()) == []
 
 

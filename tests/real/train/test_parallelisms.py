@@ -11,9 +11,7 @@ from typing import Any
 import pytest
 
 from gridctl.cli.exits import Exit
-from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken, wait_resumed
-from support.fleets.command_line import gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import PACE_S, drill
 from support.fleets.fleet import Job
@@ -90,41 +88,39 @@ def test_a_restore_and_two_swaps(crashing: CrashFleet, kind: str, cell: Record) 
 
 
 @kinds("fsdp")
-def test_a_standby_and_a_kill_with_and_without_votes(crashing: CrashFleet, kind: str, cell: Record) -> None:
+def test_a_standby_and_a_kill_with_and_without_a_budget(
+    crashing: CrashFleet, kind: str, cell: Record
+) -> None:
     cell("standby")
-    cell("kill", "" if kind in REPLICATED else "from a snapshot")
-    unvoted = random.Random(kind).choice(["forward", "backward", "tail"])
-    with drill(crashing, job_of(kind), "late:0", "late:1", f"{unvoted}:1") as it:
+    cell("kill")
+    moment = random.Random(kind).choice(["forward", "backward", "tail"])
+    with drill(crashing, job_of(kind), "late:0", "late:1", f"{moment}:1") as it:
         it.do(runbook="standby-add", rank=0)
         it.strike_only("late:0")
         plan = it.wait_recovered()
         assert (chosen(plan), plan.cost.steps_lost, it.repeated_steps()) == (["standby"], 0, 0)
 
         it.park(1)
-        if kind not in REPLICATED:
-            gridctl(it.home.state, "snapshot", it.run.name, "--every", str(EVERY), *YES)
         it.strike_only("late:1", more=EVERY + 2)
         it.wait_stalled()
-        plan = it.do(runbook="recover-rank")
-        assert chosen(plan) == ["replica" if kind in REPLICATED else "memory"]
+        assert chosen(it.do(runbook="recover-rank")) == ["slot"]
         it.hold(EVERY)
-        assert it.repeated_steps() == plan.cost.steps_lost <= EVERY
+        assert it.repeated_steps() == 0
 
         it.park(2)
         it.release()
         it.give_budget(EVERY)
-        it.strike_only(f"{unvoted}:1", more=EVERY + 2)
+        it.strike_only(f"{moment}:1", more=EVERY + 2)
         it.wait_stalled()
-        assert chosen(it.do(runbook="recover-rank")) == ["memory"]
-        assert it.finish() <= plan.cost.steps_lost + 2 * EVERY
+        assert chosen(it.do(runbook="recover-rank", source="memory")) == ["memory"]
+        assert it.finish() <= 2 * EVERY
 
 
 @pytest.mark.rotating
-def test_a_standby_brings_the_votes_back_and_takes_over(crashing: CrashFleet) -> None:
+def test_a_standby_gets_a_slot_of_every_step_under_a_budget_and_takes_over(crashing: CrashFleet) -> None:
     with drill(crashing, job_of("fsdp"), "late:0") as it:
         it.give_budget(EVERY)
         it.do(runbook="standby-add", rank=0)
-        wait_for("the ranks vote", lambda: not it.has_no_votes())
         it.strike(0)
         assert (chosen(it.wait_recovered()), it.finish()) == (["standby"], 0)
 

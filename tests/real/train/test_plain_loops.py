@@ -2,8 +2,7 @@
 
 import pytest
 
-from gridagent.wire import Cadence
-from gridctl.errors import Refused
+from gridctl.model.runs import Run
 from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.scripts import Script, ScriptFleet, script
 from support.fleets.swap_fleet import wait_for
@@ -50,27 +49,26 @@ def test_a_killed_rank_comes_back(fleet, which, moment, phase):
 
 
 @pytest.mark.rotating
-def test_the_plan_uses_a_snapshot_if_no_donor_replica_fits(fleet):
+def test_buffers_that_change_after_the_update_come_back(fleet):
     with script(fleet, loop("ema")) as it:
+        it.recover(rank=1, moment="tail")
+        it.assert_identical()
+
+
+@pytest.mark.rotating
+def test_a_loader_that_forgets_its_epoch_is_found_by_the_repeated_step(fleet):
+    with script(fleet, loop("forgetful")) as it:
         it.spare()
-        it.do(runbook="replicate", cadence=Cadence(2))
-        it.strike(1, "tail")
+        it.strike(1)
         it.wait_stalled()
-        with pytest.raises(Refused, match="running_mean is rank-local and changed after the vote"):
-            it.plan(runbook="recover-rank", source="replica")
-        plan = it.do(runbook="recover-rank")
-        assert [source.name for source in plan.sources if source.chosen] == ["memory"]
-        it.assert_identical(repeats=True)
+        run = it.apply(it.plan(node="n2"))
+        wait_for("the verdict", lambda: it.client.get("run", run.id, Run).repeats == "differs")
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=pytest.mark.rotating)])
-def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet, killed):
+def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet):
     with script(fleet, loop("forgetful")) as it:
         it.spare()
-        if killed:
-            it.strike(1)
-            it.wait_stalled()
         turned_back = it.apply(it.plan(node="n2"))
         assert (turned_back.state, "gives a different batch" in turned_back.text) == ("aborted", True)
         it.replace_spares(1)

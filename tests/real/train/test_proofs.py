@@ -76,21 +76,20 @@ def test_prove_borrows_a_spare_and_moves_nothing(fleet):
     with job(fleet) as it:
         run, said = prove(it)
         assert "survives a swap, as far as shadow steps show: rank 0: identical for 2 steps" in said
-        assert "or another rank, or" in said
+        assert "or a slot or a snapshot" in said
         assert (run["proof"], run["identity"], it.job_view().epoch) == ("identical", "", 0)
         wait_for("the spare is back", lambda: parked(it) == ["n5"])
-        assert "replica" in proved(it).rungs
+        assert "snapshot" in proved(it).rungs
         rows = data(it.home.state, "sql", "SELECT runbook, rank, verdict, steps FROM proofs")
         assert rows == [{"runbook": "prove", "rank": 0, "verdict": "identical", "steps": 2}]
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize(("overhead", "rung"), [("off", "replica"), *in_rotation(("1%", "snapshot"))])
-def test_unattended_proves_a_job_by_itself(fleet, overhead, rung):
-    """Under a budget, these short steps soon keep nothing from which a replica could rebuild a rank."""
+@pytest.mark.parametrize("overhead", ["off", *in_rotation("1%")])
+def test_unattended_proves_a_job_by_itself(fleet, overhead):
     policy = f'auto = "unattended"\n[proofs]\nafter_s = 0\n[[protect]]\noverhead = "{overhead}"'
     with job(fleet, policy=policy) as it:
-        assert {"swap", rung} <= set(wait_for("it is proved", lambda: proved(it).rungs))
+        assert {"swap", "snapshot"} <= set(wait_for("it is proved", lambda: proved(it).rungs))
 
 
 def test_a_swap_that_differs_is_rolled_back_until_a_person_accepts_that(fleet):

@@ -83,7 +83,6 @@ def test_what_cannot_be_turned_on_is_reported_until_an_operator_does_without(cra
 @pytest.mark.rotating
 def test_a_recovery_does_not_wait_for_protection(crashing: CrashFleet) -> None:
     with drill(crashing, Job(), policy="auto = true\n") as it:
-        # Wherever the kill lands: after the rank's vote, `auto = true` would ask a person.
         it.home.policy_file.write_text(
             'auto = "unattended"\n[pool]\nenabled = false\n[[protect]]\nsnapshots = 5\ncheckpoints = "1m"\n'
         )

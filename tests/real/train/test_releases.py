@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.wire import Cadence
 from support.fleets.fleet import Job
 from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.gpu_fleet import GpuScriptFleet, find_gpus
@@ -114,23 +113,14 @@ def fleet(name, request):
 
 def swap_rank_0_and_kill_rank_1(it, row):
     it.swap(rank=0, phase=3)
-    if row.is_sharded:
-        it.spare(4)
-        it.do(runbook="replicate", cadence=Cadence(4))
-        it.reach(it.reach() + 5)
-        it.strike(1, phase=0)
-        it.wait_stalled()
-        assert it.do(runbook="recover-rank").bit_identical
-    else:
-        it.recover(rank=1, phase=0, node=4)
-    it.assert_identical(repeats=row.is_sharded)
+    it.recover(rank=1, phase=0, node=4)
+    it.assert_identical()
 
 
-def resume_and_lose_a_rank_under_a_budget(it, name):
-    """Accelerate dispatches a batch before the script's attempt begins, so that job keeps its votes."""
+def resume_and_lose_a_rank_under_a_budget(it):
     it.restore(hold=20)
     it.spare(4)
-    it.give_budget(4, can=name != "Accelerate, batches that rank 0 dispatches")
+    it.give_budget(4)
     it.strike(1, phase=3)
     it.wait_stalled()
     assert it.do(runbook="recover-rank").bit_identical
@@ -145,9 +135,8 @@ def test_a_script_survives_every_recovery(fleet, name, record_property):
     """One test claims the whole row of the docs' table, so that its jobs share their imports in any turn."""
     row = ROWS[name]
     for column in ("swap", "kill", "standby", "checkpoint", "restart"):
-        note = "from a snapshot" if column == "kill" and row.is_sharded else ""
         record_property(
-            "support", json.dumps({"row": name, "column": column, "lines": row.lines, "note": note})
+            "support", json.dumps({"row": name, "column": column, "lines": row.lines, "note": ""})
         )
     with script(fleet, row.script) as it:
         swap_rank_0_and_kill_rank_1(it, row)
@@ -155,7 +144,7 @@ def test_a_script_survives_every_recovery(fleet, name, record_property):
         it.fail_over(rank=0, phase=0)
         it.assert_identical()
     with script(fleet, row.script) as it:
-        resume_and_lose_a_rank_under_a_budget(it, name)
+        resume_and_lose_a_rank_under_a_budget(it)
     with script(fleet, replace(row.script, options=RESTARTS, world=2), UNATTENDED) as it:
         it.restart()
 

@@ -131,7 +131,7 @@ def test_a_standby_takes_over(fleet, titan, supports, moment, phase):
 
 @pytest.mark.parametrize(("moment", "phase"), [("step", 1), ("collective", 6)])
 def test_the_job_rolls_back_to_a_snapshot(fleet, titan, supports, moment, phase):
-    supports("kill", "from a snapshot")
+    supports("kill")
     with compared(fleet, titan(), repeats=True) as it:
         it.spare()
         it.do(runbook="replicate", cadence=Cadence(4))

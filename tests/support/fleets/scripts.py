@@ -122,6 +122,7 @@ def _without_repeats(files: dict[str, list[str]]) -> dict[str, list[str]]:
 class ScriptDrill(Drill):
     def __init__(self, fleet: ScriptFleet, script: Script, policy: str = "") -> None:
         self.fleet, self.script, self.dead = fleet, script, []
+        self._from_slots = set()
         options = ("--framework",) * script.auto + script.options
         self.job = Job(
             "script", script.args, script.world, env=script.env, script="steered.py", options=options
@@ -179,18 +180,18 @@ class ScriptDrill(Drill):
         self.run.limit(step + 3)
         self.bury(rank)
 
-    def give_budget(self, every_steps: int, *, can: bool = True) -> None:
+    def give_budget(self, every_steps: int) -> None:
         """The ranks take only the steps that they are given."""
-        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, goes_back=True))
+        self.do(runbook="replicate", cadence=Cadence(every_steps, overlaps=True, slot_share=0.006))
         self.reach(self.reach() + 3 * every_steps)
-        wait_for("the ranks have decided", lambda: self.has_no_votes() == can)
 
     def recover(self, rank: int, moment: str = "step", phase: int = 3, node: int = 0) -> Plan:
         self.spare(node)
         self.strike(rank, moment, phase)
         self.wait_stalled()
         plan = self.do(runbook="recover-rank")
-        assert (plan.cost.steps_lost, plan.bit_identical) == (0, True), (plan.blockers, plan.unverified)
+        assert plan.cost.steps_lost <= 1, plan.sources
+        assert plan.bit_identical, (plan.blockers, plan.unverified)
         return plan
 
     def fail_over(self, rank: int, moment: str = "step", phase: int = 3) -> None:
@@ -255,12 +256,12 @@ class ScriptDrill(Drill):
         assert (trial["outcome"], notes) == ("restored", []), trial
 
     def assert_identical(self, *, repeats: bool = False, but_last: int = 0) -> None:
-        """`repeats`: a rank died between two steps, so what it had written there may come twice."""
+        """`repeats`: the job has gone back, so lines may come twice. A recovery from slots implies that."""
         end(self.run)
         ours, control = written(self.run), self.fleet.control(self.script)
         if but_last:
             ours, control = ({n: ls[:-but_last] for n, ls in one.items()} for one in (ours, control))
-        if repeats:
+        if repeats or self._from_slots:
             ours, control = _without_repeats(ours), _without_repeats(control)
         assert sum(map(len, control.values())) > 50
         assert ours.keys() == control.keys(), ours.keys() ^ control.keys()

@@ -1,7 +1,4 @@
-"""The demo's script with a small model. A file `kill-PID` kills it in a forward pass.
-
-A kill at just any time might fall between the optimizer and the scheduler, which needs a replica to recover.
-"""
+"""The demo's script with a small model. A file `kill-PID` kills it in a forward pass."""
 
 import os
 import signal

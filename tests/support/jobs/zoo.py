@@ -252,7 +252,7 @@ def buckets() -> Training:
 
 @kind
 def hooked() -> Training:
-    """A communication hook written in Python, and no buffer: nothing reads the device before the vote."""
+    """A communication hook written in Python, and no buffer: nothing reads the device before the update."""
     from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 
     model = DDP(net(), bucket_cap_mb=0.004)

@@ -75,8 +75,8 @@ class Training:
     def finish(self, lines_lost_max: int = 0, *, repeats: bool = False) -> None:
         """End training. The Job must complete, with each step once and the bits of an undisturbed run.
 
-        A process that dies between a step's vote and its log line loses that line, though not the step.
-        `repeats`: the job may have rolled back to a snapshot.
+        A process that dies between a step's end and its log line loses that line, though not the step.
+        `repeats`: the job may have gone back to a slot or a snapshot.
         """
         self.stop()
         assert wait_for("the Job ends", self.outcome) == "Complete"
