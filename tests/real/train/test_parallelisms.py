@@ -88,9 +88,7 @@ def test_a_restore_and_two_swaps(crashing: CrashFleet, kind: str, cell: Record) 
 
 
 @kinds("fsdp")
-def test_a_standby_and_a_kill_with_and_without_a_budget(
-    crashing: CrashFleet, kind: str, cell: Record
-) -> None:
+def test_a_standby_and_a_kill_with_and_without_budget(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("standby")
     cell("kill")
     moment = random.Random(kind).choice(["forward", "backward", "tail"])

@@ -21,12 +21,11 @@ MEGATRON = ("megatron.core.models.gpt", "megatron.core.optimizer")
 
 @dataclass(frozen=True)
 class Row:
-    """`folder` is a target of the Makefile. `is_sharded`: no other rank has a dead one's state."""
+    """`folder` is a target of the Makefile."""
 
     folder: str
     modules: tuple[str, ...]
     script: Script
-    is_sharded: bool = True
     lines: int = 0
 
     @property
@@ -36,7 +35,7 @@ class Row:
 
 def older(release, modules, example, **more):
     which = Script(EXAMPLES / example, **more)
-    return Row(f"releases/{release}", modules, which, is_sharded=False, lines=which.lines_changed())
+    return Row(f"releases/{release}", modules, which, lines=which.lines_changed())
 
 
 def deepspeed(*args):
@@ -53,7 +52,7 @@ def under(framework, modules, *args):
 def on_gpus(framework, folder, modules, *args):
     which = Script(JOBS / "gpu_examples.py", (framework, *args), auto=framework == "trainer", world=2)
     lines = Script(EXAMPLES / f"train_{framework}.py").lines_changed()
-    return Row(folder, modules, which, is_sharded=bool(folder), lines=lines)
+    return Row(folder, modules, which, lines=lines)
 
 
 def megatron(*args):
@@ -62,7 +61,7 @@ def megatron(*args):
 
 def own_loop(*args):
     which = Script(JOBS / "wrapped_loop.py", args)
-    return Row("", (), which, is_sharded=args[0] != "ddp", lines=which.lines_changed())
+    return Row("", (), which, lines=which.lines_changed())
 
 
 ROWS = {
@@ -72,10 +71,10 @@ ROWS = {
     "Lightning 2.5": older("lightning-2.5", ("lightning",), "train_lightning.py", auto=True),
     "Accelerate 1.0": older("accelerate-1.0", ("accelerate",), "train_accelerate.py"),
     "Trainer, a stream that rank 0 dispatches": Row(
-        "", TRAINER, Script(JOBS / "busy_trainer.py", ("stream", "dispatch"), auto=True), is_sharded=False
+        "", TRAINER, Script(JOBS / "busy_trainer.py", ("stream", "dispatch"), auto=True)
     ),
     "Accelerate, batches that rank 0 dispatches": Row(
-        "", ("accelerate",), Script(JOBS / "dispatched.py"), is_sharded=False, lines=4
+        "", ("accelerate",), Script(JOBS / "dispatched.py"), lines=4
     ),
     "Lightning Fabric 2.6": Row("", ("lightning",), Script(EXAMPLES / "train_fabric.py"), False, 4),
     "FSDP1": own_loop("fsdp1"),
@@ -111,7 +110,7 @@ def fleet(name, request):
         yield made
 
 
-def swap_rank_0_and_kill_rank_1(it, row):
+def swap_rank_0_and_kill_rank_1(it):
     it.swap(rank=0, phase=3)
     it.recover(rank=1, phase=0, node=4)
     it.assert_identical()
@@ -139,7 +138,7 @@ def test_a_script_survives_every_recovery(fleet, name, record_property):
             "support", json.dumps({"row": name, "column": column, "lines": row.lines, "note": ""})
         )
     with script(fleet, row.script) as it:
-        swap_rank_0_and_kill_rank_1(it, row)
+        swap_rank_0_and_kill_rank_1(it)
     with script(fleet, row.script) as it:  # the scripts' 70 steps are too few for a third recovery
         it.fail_over(rank=0, phase=0)
         it.assert_identical()

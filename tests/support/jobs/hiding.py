@@ -14,7 +14,7 @@ update  rank 1 dies after its update, before it ends the step
 late    there is a collective after the update, and rank 1 dies just before it
 seek    as `update`, and rank 0 then needs long to find its place in the data again
 closure LBFGS computes the gradients in a closure, and rank 1 dies in there
-between there is a collective between every two steps
+between as `update`, and there is a collective between every two steps
 reshape a buffer is replaced by a longer one
 random  a large tensor is drawn without a seed, and never changed
 """
@@ -114,7 +114,7 @@ for _ in session.epochs(10**6):
                 batch["rows"].mul_(2)
             elif kind == "random":
                 torch.rand(int(unseeded[0]))
-            if kind not in ("counter", "late", "update", "seek", "closure"):
+            if kind not in ("counter", "late", "update", "seek", "between", "closure"):
                 die_if_due()
             target = (
                 scale * reference(batch["rows"])
@@ -131,7 +131,7 @@ for _ in session.epochs(10**6):
                     die_if_due()
                 optimizer.step()
             optimizer.zero_grad()
-            if kind in ("update", "seek"):
+            if kind in ("update", "seek", "between"):
                 die_if_due()
             if kind == "late":
                 die_if_due()
