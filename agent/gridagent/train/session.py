@@ -665,7 +665,7 @@ class Session:
     def _mode(self) -> ModeChoice:
         return choose_mode(
             why_no_waiting=self.attempts.why_not_enabled or self.attempts.loop_blocker,
-            why_no_slots=self._slots.why_not,
+            why_no_slots=self._slots.why_not if self.snapshots.replication else "its agent keeps none",
             has_snapshots=self.snapshots.are_taken,
         )
 

@@ -76,7 +76,7 @@ ROWS = {
     "Accelerate, batches that rank 0 dispatches": Row(
         "", ("accelerate",), Script(JOBS / "dispatched.py"), lines=4
     ),
-    "Lightning Fabric 2.6": Row("", ("lightning",), Script(EXAMPLES / "train_fabric.py"), False, 4),
+    "Lightning Fabric 2.6": Row("", ("lightning",), Script(EXAMPLES / "train_fabric.py"), 4),
     "FSDP1": own_loop("fsdp1"),
     "FSDP1, use_orig_params": own_loop("fsdp1-orig"),
     "DDP + torch.compile": own_loop("ddp", "compile"),

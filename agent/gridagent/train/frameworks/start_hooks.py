@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from gridagent.train.rank.inventory import RankState, local
+from gridagent.train.rank.small_state import SmallState
 from gridagent.train.state.fingerprint import checksum_of_all
 from gridagent.train.state.rng import Rng
-from gridagent.train.state.small_state import SmallState
 from gridagent.train.variables.variables import is_same
 
 #: Registered with the session. Copying the parameters takes time and memory, so it is done only if needed.

@@ -16,8 +16,8 @@ from gridagent.train.proof.comparison import Pass
 from gridagent.train.proof.player import Player, Recording
 from gridagent.train.rank.inventory import StateEntry, StateError
 from gridagent.train.rank.runtime import Runtime
+from gridagent.train.rank.small_state import SmallState
 from gridagent.train.replication.follower import Follower
-from gridagent.train.state.small_state import SmallState
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.fsdp import make_eval_reset
 from gridagent.train.transport import partial

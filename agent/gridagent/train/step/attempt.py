@@ -21,7 +21,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.injected import FILE_GUARD
 from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.runtime import Runtime
-from gridagent.train.state.small_state import GradientReset
+from gridagent.train.rank.small_state import GradientReset
 from gridagent.train.step.between_steps import CollectiveLog
 from gridagent.train.step.ddp import can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
