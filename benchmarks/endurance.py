@@ -54,9 +54,9 @@ def with_overhead(overhead: str) -> str:
     return f'{POLICY}[[protect]]\noverhead = "{overhead}"\n'
 
 
-def follows_budget(fleet: NightFleet) -> bool:
-    """Each generation begins as if it had no budget."""
-    return all(rank.protection.goes_back for rank in fleet.job().ranks)
+def has_slots(fleet: NightFleet) -> bool:
+    """Each generation begins without slots of its own."""
+    return all(rank.protection.slot_steps for rank in fleet.job().ranks)
 
 
 def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list[str], overhead: str) -> bool:
@@ -70,8 +70,8 @@ def night(kind: type[NightFleet], script: str, count: int, seed: int, only: list
         fleet.launch()
         for number, fault in enumerate(faults[:count], 1):
             try:
-                if overhead != "off" and script != "plain" and number % 4:
-                    fleet.until(partial(follows_budget, fleet), "the ranks to follow their budget")
+                if script != "plain" and number % 4:
+                    fleet.until(partial(has_slots, fleet), "the ranks to take slots")
                 outcome = suffer(fleet, fault, rng, kinds)
             except DemoError as error:
                 print(f"{script}: fault {number} needed a person: {error}")
@@ -149,7 +149,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--launch", action="store_true", help="a night with `gridctl launch` on each node")
-    parser.add_argument("--overhead", default="1%", help='the budget; "100%%" and "off" recover step by step')
+    parser.add_argument("--overhead", default="1%", help='the budget, or "off"')
     options = parser.parse_args()
     if options.part != "night":
         beside_torchrun(options.kills, options.seed)

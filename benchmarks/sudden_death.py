@@ -47,8 +47,12 @@ def job(kind: str) -> Job:
 
 
 def times(it: Drill) -> list[float]:
-    """Return the end time of each step of rank 3, which never leaves."""
-    return [float(word) for word in (it.run.folder / "times-3.txt").read_text().split()]
+    """Return when rank 3, which never leaves, first ended each step. A recovery repeats some."""
+    ends_unix_s: dict[str, float] = {}
+    for line in (it.run.folder / "times-3.txt").read_text().split("\n")[:-1]:
+        step, end_unix_s = line.split()
+        ends_unix_s.setdefault(step, float(end_unix_s))
+    return list(ends_unix_s.values())
 
 
 def usual_s(it: Drill, steps: int = 8) -> float:

@@ -1,7 +1,7 @@
 """The job of sudden_death.py, paced and recorded as the tests' jobs are (tests/support/jobs/record.py).
 
 usage: drilled.py FOLDER STEPS demo|MEGABYTES: the demo's model, or layers with so much state under AdamW.
-Each rank also appends the time at which a step was done to FOLDER/times-RANK.txt.
+Each rank also appends each step's number, and the time at which it was done, to FOLDER/times-RANK.txt.
 """
 
 import sys
@@ -50,7 +50,7 @@ def main() -> None:
             record.wrote(session, loss)
             if session.is_owner:
                 with (record.FOLDER / f"times-{rank}.txt").open("a") as file:
-                    print(time.time(), file=file)
+                    print(session.step, time.time(), file=file)
             session.end_step(loss=loss)
         if record.over(session):
             break

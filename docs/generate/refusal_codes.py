@@ -11,12 +11,10 @@ from gridctl.model.refusals import MEANINGS
 _BLOCKERS = {
     "state-cannot-move": "a part of the script's state cannot be read or sent; the text names it",
     "foreign-group": "the script has a process group or a CUDA graph whose peers gridctl cannot change",
-    "called-before": "the aborted step comes after collectives that a spare cannot repeat",
     "environment": "the spare's environment variables differ from the job's, or cannot be compared",
     "driver-differs": "the spare has another driver, so results may differ in the last bits",
     "NAME-differs": "the spare differs from the rank in the fact NAME, with the same effect",
     "fraction": "the rank or the spare has only a part of a GPU",
-    "not-proven": "the dead rank's state is rebuilt, and may lack the script's last changes",
     "grown": "the job has shrunk before, so its losses differ in the last bits",
 }
 

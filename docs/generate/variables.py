@@ -45,7 +45,7 @@ Set these in the environment of every rank.
 | `GRIDAGENT_HOLD_S` | {hold_s:g}, or three times the script's start-up if that is longer | How long stalled ranks wait for a recovery or a restore. Then they exit with 75, and the scheduler requeues the job. |
 | `GRIDAGENT_RECOVERY` | on | `0` turns off recovery from a dead rank, and its cost in each step. Swaps still work. |
 | `GRIDAGENT_LOGS` | on | `0` keeps no output for `gridctl logs`. Spares need it too. |
-| `GRIDAGENT_LOG_LEVEL` | `warning` | On stderr, `info` logs each handover phase, process group and abort; `debug` adds each vote and tracebacks. The script's own logging is unchanged. A spare takes the level of its rank. A wrong value is reported and ignored. |
+| `GRIDAGENT_LOG_LEVEL` | `warning` | On stderr, `info` logs each handover phase, process group and abort; `debug` adds each event of a handover, each vote of a quorum, and tracebacks. The script's own logging is unchanged. A spare takes the level of its rank. A wrong value is reported and ignored. |
 | `GRIDAGENT_CUDA_INNER` | `nccl` | `gloo` sends CUDA tensors through gloo. |
 | `GRIDAGENT_QUORUM_REJOIN` | off | `1` in a process that replaces a dead replica of a job without agents. |
 | `GRIDAGENT_DAMAGE` | unset | For drills: corrupts the state that a handover sends, for example with `bit` or `nan`. The agent needs `--allow-damage`. |
