@@ -40,9 +40,8 @@ class RepeatRecords:
 
 def is_compared_later(plan: Plan) -> bool:
     """Return whether the job computes steps again that the plan's own watch does not compare."""
-    repeats_aborted_step = (
-        plan.standing and plan.has_cutover and not plan.uses_snapshot
-    )  # only in the history
+    # Only stored plans continue a stalled job without going back.
+    repeats_aborted_step = plan.standing and plan.has_cutover and not plan.uses_snapshot
     return plan.traits.restarts or plan.repeats_steps or repeats_aborted_step
 
 

@@ -78,7 +78,6 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     step: int
     state: str  #: training, `standing` (blocked), frozen, finished, lost, unknown (no answer from its node)
     ward: int = -1  #: while blocked: the peer whose start-up recording it keeps
-
     gpus: list[int] = []
     step_s_median: float = 0.0
     t_step_unix_s: float = 0.0

@@ -36,7 +36,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     waiver: str = ""  #: for a reset: the operator's reason to proceed without evidence
     rank: int = -1  #: the rank of a standby, or the rank to fence or to bring back
     shadow: bool | None = None  #: use a hot standby before the cutover; None: if that delays the job less
-    source: str = ""  #: of a dead rank's state: standby, replica, memory, disk, remote; "": least loss
+    source: str = ""  #: of a dead rank's state: standby, slot, memory, disk, remote; "": least loss
     step: int = -1  #: step of the snapshot to roll back to; -1: the newest
     shrink: bool = False  #: dead ranks get no new process; a restart takes a smaller size if it must
     cadence: Cadence = Cadence()

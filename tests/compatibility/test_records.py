@@ -14,7 +14,8 @@ from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model import records
 from gridctl.model.health.findings import Decision, Finding
-from gridctl.model.plans import Gate
+from gridctl.model.plans import Gate, Plan
+from gridctl.runbook.engine.gates import digest
 from support import archives
 
 #: A cluster's journal is encrypted in its database; `test_cluster.py` opens it.
@@ -75,6 +76,13 @@ def check_journal(folder: Path, copy: Path) -> None:
     assert [path.read_bytes() for path in segments(copy)] == [path.read_bytes() for path in segments(folder)]
 
 
+def journal_of(archive: Path, into: Path) -> Path:
+    is_of_job = archive.parent.name == "job_folder"
+    folder = ".gridctl/jobs/train/controller/journal" if is_of_job else "operator/journal"
+    archives.unpack(archive, into, prefix=folder)
+    return into / folder
+
+
 def typed(record: Record) -> records.RecordData:
     found = records.parse(record.kind, record.data)
     assert record.kind == found.KIND
@@ -86,10 +94,15 @@ def typed(record: Record) -> records.RecordData:
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.name}")
 def test_the_journal_of_a_release_is_written_again_byte_for_byte(archive: Path, tmp_path: Path) -> None:
-    is_of_job = archive.parent.name == "job_folder"
-    folder = ".gridctl/jobs/train/controller/journal" if is_of_job else "operator/journal"
-    archives.unpack(archive, tmp_path, prefix=folder)
-    check_journal(tmp_path / folder, tmp_path / "copy")
+    check_journal(journal_of(archive, tmp_path), tmp_path / "copy")
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.name}")
+def test_the_plans_of_a_release_have_the_digests_that_were_confirmed(archive: Path, tmp_path: Path) -> None:
+    stored = [record.data["plan"] for record in read(journal_of(archive, tmp_path)) if record.kind == "plan"]
+    plans = msgspec.convert(stored, list[Plan])
+    assert plans
+    assert [(plan.id, plan.runbook) for plan in plans if digest(plan) != plan.digest] == []
 
 
 def test_the_simulated_past_is_written_again_byte_for_byte(tmp_path: Path) -> None:

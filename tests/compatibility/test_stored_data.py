@@ -16,8 +16,11 @@ from gridctl.trust.escrow import Escrow
 from support.marks import in_rotation
 
 *EARLIER, NEWEST = having("homes.tar.gz")
-#: JSON keys of a mode of recovery that no longer exists. The changelog has the upgrade step.
-REMOVED_KEYS = (".protection.sends_once", ".protection.costs.undo_s")
+#: JSON keys of the live status, for ways to recover that are gone. The changelog has the upgrade step.
+REMOVED_KEYS = re.compile(
+    r"\.protection\.(sends_once|aborted_step|goes_back|must_go_back|costs\.(undo_s|obstacle))$"
+    r"|\.ranks\[\]\.mark$|\.status\.marks(\.\w+)?$"
+)
 
 
 @pytest.fixture
@@ -79,7 +82,7 @@ def test_the_job_resumes_from_the_checkpoint_and_the_snapshot(site, facts):
     site.until(lambda: len(set(site.root.glob("n?/snapshots/*/*.snapshot")) - before) == 2)
     answers = site.json_keys(facts["json_keys"], **facts["ids"])
     gone = {
-        query: [key for key in sorted(set(keys) - set(answers[query])) if not key.endswith(REMOVED_KEYS)]
+        query: [key for key in sorted(set(keys) - set(answers[query])) if not REMOVED_KEYS.search(key)]
         for query, keys in facts["json_keys"].items()
     }
     assert {query: keys for query, keys in gone.items() if keys} == {}

@@ -47,7 +47,7 @@ def test_a_lasting_change_is_followed_within_ten_reviews(lasting) -> None:
     [
         (None, Cadence(10)),
         (None, Schedule(every_s=30.0)),
-        (Cadence(10), Cadence(20, goes_back=True)),
+        (Cadence(10), Cadence(20, slot_share=0.006)),
         (Schedule(every_steps=10), Schedule(every_s=30.0)),
     ],
 )

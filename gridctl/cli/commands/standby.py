@@ -87,7 +87,7 @@ def snapshot(
 ) -> None:
     """Make each rank take snapshots that survive its node.
 
-    Losing a rank that has no replica (FSDP2) then costs at most --every steps, and the job can be rolled
+    Losing a rank whose slots cannot be used then costs at most --every steps, and the job can be rolled
     back.
     """
     change.plan_and_apply(

@@ -167,7 +167,7 @@ class SimulatedNode:
         )
 
     def _rank(self, job: world.Job, process: dict[str, Any]) -> wire.RankStatus:
-        rank, step, size = job.nodes.index(self.name), job.step(self._t_s), len(job.nodes)
+        step = job.step(self._t_s)
         return wire.RankStatus(
             **self._place(job),
             epoch=0,
@@ -175,10 +175,21 @@ class SimulatedNode:
             t_step_unix_s=self._start_unix_s + (step - job.first_step) * job.step_s,
             step_s_median=job.progress(step)["step_s"],
             loss=job.progress(step)["loss"],
-            protection=wire.Protection(
-                attempts=job.protected, buddy=(rank + 1) % size if job.protected else -1
-            ),
+            protection=self._protection(job) if job.protected else wire.Protection(),
             **process,
+        )
+
+    def _protection(self, job: world.Job) -> wire.Protection:
+        """Return that of a rank that takes a slot in every step, and sends it to the next node."""
+        buddy = (job.nodes.index(self.name) + 1) % len(job.nodes)
+        series = job.name.encode().hex()[:16].ljust(16, "0")
+        return wire.Protection(
+            attempts=True,
+            buddy=buddy,
+            replication=wire.Replication(series, wire.Cadence(), job.nodes[buddy]),
+            slot_steps=1,
+            sent_slot_steps=1,
+            sent_slot_lag_steps=1,
         )
 
     def _status(self) -> wire.NodeStatus:

@@ -21,10 +21,10 @@ class RecoveryMethod(enum.Enum):
 
     #: This only turns a hang into a stall.
     FENCE = "fence", ("fence",), 3, True
-    LIVE = "live recovery", ("standby", "snapshot"), 3, True
+    LIVE = "live recovery", ("snapshot", "standby"), 3, True
     RESTART = "restart", ("restart",), 4, False
     #: Live, on a spare that is known to differ from the rank.
-    DIFFERING = "live recovery on a spare that differs", ("standby", "snapshot"), 3, True
+    DIFFERING = "live recovery on a spare that differs", ("snapshot", "standby"), 3, True
     SHRINK = "shrink", ("shrink",), 2, True
     SMALLER = "restart on fewer nodes", ("restart",), 4, False
 

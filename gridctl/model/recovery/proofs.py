@@ -45,7 +45,7 @@ class RankProof(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unverified: list[str] = []
     structure: str = ""  #: see `wire.Protection.structure`
     broke_off: bool = False  #: by an error, so that the next swap does without
-    rungs: list[str] = []  #: proved: swap, standby, replica, snapshot
+    rungs: list[str] = []  #: proved: swap, standby, snapshot (slots too); in the history also "replica"
     obstacle: str = ""  #: why a recovery after a kill is not among them, and what to change
     second_spare: str = ""  #: the node of the spare that computed the steps again, since they differed
     outvoted: str = ""  #: whom the two others contradict: "rank" or "spare"

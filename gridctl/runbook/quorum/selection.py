@@ -68,7 +68,7 @@ def _why_unfit(request: Request, quorum: Quorum) -> str:
     if request.shrink:
         return "it leaves a dead replica out by itself, and cannot go below its quorum. Omit --shrink"
     options = {
-        "--from": request.source not in ("", "replica"),
+        "--from": bool(request.source),
         "--via-standby": request.shadow,
         "--transport": request.transport == "backend",
     }

@@ -15,11 +15,13 @@ from gridagent.wire import (
     NodeStatus,
     RankStatus,
     SessionReport,
+    Snapshot,
     SpareStatus,
     StepEntry,
 )
+from gridagent.wire.protection import SLOT
 from gridctl.control.runs.executor import CHECKS
-from gridctl.model.fleet import Node
+from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import Call, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.records import parse
@@ -43,9 +45,11 @@ from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.progress import RunProgress, fold
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
+from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 
 NOW = 1_800_000_000.0
 JOB = "lm"
+SERIES = "0123abcd"
 
 
 def status(name: str, **more: Any) -> NodeStatus:
@@ -133,10 +137,25 @@ def launch(number: int) -> LaunchSpec:
     )
 
 
+def slots_of(nodes: Mapping[str, Node]) -> StoredSnapshots | None:
+    """Return a stalled job's slots of the last two boundaries. An unreachable node's are at its buddy."""
+    job = next((job for job in jobs(nodes.values()) if job.state == "standing"), None)
+    if job is None:
+        return None
+    copies = []
+    for one in job.ranks:
+        holder, sender = one.node, ""
+        if not nodes[one.node].reachable and one.protection.replication:
+            holder, sender = one.protection.replication.buddy, one.node
+        for step in (job.step - 1, job.step):
+            copies.append(Copy(holder, Snapshot(SERIES, one.rank, job.epoch, step, SLOT, 0, sender)))
+    return StoredSnapshots(copies)
+
+
 def plan_for(nodes: Mapping[str, Node], policy: Policy | None = None, **request: Any) -> Plan:
     wanted = Request(**{"node": "n2", "who": "ann", **request})
     policy = policy or Policy()
-    selection = select(wanted, nodes, policy)
+    selection = select(wanted, nodes, policy, snapshots=slots_of(nodes))
     reports = [report(move.rank) for move in selection.moves]
     launches = [launch(move.rank) for move in selection.moves]
     return build(selection, reports, launches, nodes, policy, ids=("p1", "h1", "i1"), now_unix_s=NOW)

@@ -12,7 +12,7 @@ from gridctl.model.policy import Policy
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
 from support.samples.large_jobs import RANKS_PER_NODE, large_fleet
-from support.samples.runbook_world import NOW, launch, report
+from support.samples.runbook_world import NOW, launch, report, slots_of
 
 GB = 10**9
 HOST_BYTES, LINKS_GBIT = 2000 * GB, (25, 100, 400)
@@ -71,7 +71,7 @@ def fleet_of(shape, dead=-1, **protected):
 def plan_of(shape, nodes, link_gbit=0, policy=None, reported=None, **request):
     """Without `link_gbit`, nothing was measured or probed."""
     policy = policy or Policy()
-    chosen = select(Request(node="n1", **request), nodes, policy)
+    chosen = select(Request(node="n1", **request), nodes, policy, snapshots=slots_of(nodes))
     chosen = replace(chosen, proves=not chosen.standing)
     about = {
         "state_bytes": shape.state_bytes,

@@ -33,6 +33,7 @@ from gridagent.node.ops.oplog import OpLog
 from gridagent.node.sessions.server import Sessions
 from gridagent.runner.spec import Launches
 from gridagent.wire.batches import STATUS_S, Unpacked
+from gridagent.wire.protection import SLOT
 from gridctl import __version__
 from gridctl.ports.agents import CONNECT_S, READ_S, AgentRefused, AgentTimeout, AgentUnreachable
 from support.simulation.clock import CLOCK, Event, Loop, Thread
@@ -48,10 +49,10 @@ _NOTHING = SimpleNamespace(see=lambda _: None, note=lambda *_: None)
 
 
 class _NoAccounts:
-    """Takes the place of the files in which an agent keeps its users' exits and marks."""
+    """Takes the place of the files in which an agent keeps its users' exits."""
 
     def __init__(self) -> None:
-        self._account = SimpleNamespace(exits=_NOTHING, mark=lambda _: "", socket=None)
+        self._account = SimpleNamespace(exits=_NOTHING, socket=None)
 
     def of(self, _guest, _socket=None):
         return self._account
@@ -224,7 +225,7 @@ class _KillRank(KillRank):
 
 
 class _Snapshots:
-    """The operations on the snapshots in one machine's memory. They are not encrypted."""
+    """The operations on the slots and snapshots in one machine's memory. They are not encrypted."""
 
     def __init__(self, machine: Machine, machines: dict[str, Machine]) -> None:
         self._machine = machine
@@ -236,7 +237,8 @@ class _Snapshots:
     async def run(self, request: wire.OpRequest):
         kept = self._machine.snapshots
         if request.kind == "snapshot.list":
-            return [wire.plain(one) for one in kept if one.series == request.args["series"]]
+            of_series = (one for one in kept if one.series == request.args["series"])
+            return [wire.plain(one) for one in of_series if one.tier != SLOT or request.args.get("slots")]
         if request.kind == "snapshot.free":
             kept[:] = [one for one in kept if one.series != request.args["series"]]
         if request.kind == "snapshot.fetch":

@@ -1,4 +1,4 @@
-"""The script at the level `live`: its ranks take snapshots, outlast a dead peer, and follow handovers.
+"""The script at the level `live`: its ranks keep their state, outlast a dead peer, and follow handovers.
 
 A cutover is one event here. `tests/unit/train/` explores the protocol within it.
 """
@@ -14,14 +14,14 @@ from gridagent.common.local.agent_link import LinkError
 from gridagent.job.status import EXIT_REQUEUE
 from gridagent.runner.reports import RankReport
 from gridagent.wire.levels import LIVE
-from gridagent.wire.protection import RecoveryMode
+from gridagent.wire.protection import SLOT, RecoveryMode
 from support.simulation.clock import CLOCK, Event, Thread
 from support.simulation.machine import AGENT, LOG, RANKS
 from support.simulation.script import HOLD_S, Group, PeerFailed, Rank, Session
 
 _STATE_BYTES = 100_000_000
 _COSTS = wire.Costs(snapshot_s=0.005, copy_s=0.1)
-_SNAPSHOTS_KEPT = 2
+_SNAPSHOTS_KEPT, _SLOTS_KEPT = 2, 3
 _CUTOVER_S = 0.3
 _LOOK_S = 0.05
 _STALLED = "wait_for_recovery"
@@ -137,6 +137,7 @@ class LiveSession(Session):
             attempts=True,
             mode=RecoveryMode.SNAPSHOT.value,
             costs=_COSTS,
+            slot_steps=1 if training.script.takes_slots else None,
             resuming=self._protection.resuming and rank.rank >= 0,
         )
         commands = (self.replicate, self.specialise, self.open, self.join, self.cut, self.abort)
@@ -156,7 +157,7 @@ class LiveSession(Session):
 
     def _change_state(self, state: str, **protection) -> None:
         self._state = state
-        self._tell(**{"must_go_back": "", "waits_until_unix_s": 0.0, **protection})
+        self._tell(**{"waits_until_unix_s": 0.0, **protection})
 
     def _end(self, reason: str, status: int) -> None:
         self._link.close(wire.Farewell(reason, self.rank.step, self._epoch))
@@ -175,30 +176,34 @@ class LiveSession(Session):
     def stall(self) -> None:
         """Wait in the aborted step until a handover has made new groups."""
         self._has_groups.clear()
-        self._change_state(
-            "standing", must_go_back="its steps have no vote", waits_until_unix_s=CLOCK.unix_s() + HOLD_S
-        )
+        self._change_state("standing", waits_until_unix_s=CLOCK.unix_s() + HOLD_S)
         if not self._has_groups.wait(HOLD_S):
             self._end("failed", EXIT_REQUEUE)
             Event().wait()
 
     def end_step(self, *, saves: bool) -> None:
+        takes_slots = self._training.script.takes_slots
+        if takes_slots and self._protection.replication is None:  # as its agent would order them
+            self._tell(replication=wire.Replication(f"{self.rank.attempt.restarts:016x}", wire.Cadence()))
         order = self._protection.replication
-        if order and self.rank.step % order.cadence.memory_steps == 0:
-            self._take_snapshot(order)
+        if takes_slots:
+            self._store(order, SLOT, _SLOTS_KEPT)
+        if order and order.cadence.memory_steps and not self.rank.step % order.cadence.memory_steps:
+            self._store(order, "memory", _SNAPSHOTS_KEPT)
         super().end_step(saves=saves)
 
-    def _take_snapshot(self, order: wire.Replication) -> None:
+    def _store(self, order: wire.Replication, tier: str, kept: int) -> None:
         own = self.rank.machine
-        snapshot = wire.Snapshot(order.series, self.rank.rank, self._epoch, self.rank.step)
+        taken = wire.Snapshot(order.series, self.rank.rank, self._epoch, self.rank.step, tier)
         buddies = {
             rank.machine for rank in self.rank.group.ranks.values() if rank.machine.name == order.buddy
         }
         for machine in (own, *(buddy for buddy in buddies if own.reaches(buddy, AGENT))):
-            of_rank = [one for one in machine.snapshots if one.rank == snapshot.rank]
-            for older in of_rank[: 1 - _SNAPSHOTS_KEPT]:
+            of_rank = [one for one in machine.snapshots if (one.rank, one.tier) == (taken.rank, tier)]
+            for older in of_rank[: 1 - kept]:
                 machine.snapshots.remove(older)
-            machine.snapshots.append(snapshot)
+            is_sent_slot = tier == SLOT and machine is not own
+            machine.snapshots.append(replace(taken, sender=own.name) if is_sent_slot else taken)
 
     # The agent's commands.
 
@@ -208,7 +213,7 @@ class LiveSession(Session):
 
     def replicate(self, args):
         order = msgspec.convert(args, wire.Replication)
-        self._tell(replication=order if order.cadence.memory_steps else None)
+        self._tell(replication=order)
 
     def interrupt(self, args):
         if self.rank.step > args["step"] + 1:
@@ -243,6 +248,8 @@ class LiveSession(Session):
         if order.me.role != "source" and order.back_to not in self.rank.machine.fetched:
             CLOCK.errors.append(f"rank {self.rank.rank} is to load a snapshot that its node does not have")
         self._back_to = order.back_to
+        if order.slots and self._training.script.takes_slots:
+            self._tell(replication=order.slots)
         handover = self._training.handovers[order.handover]
         handover.joined[self._id] = self
         if not handover.wait_until_complete(order.join_deadline_s):
@@ -279,6 +286,7 @@ class LiveSession(Session):
                 continue
             if session._state != "parked":
                 session.rank.close_record()
+            LOG.note(f"rank {session.rank.rank} goes back to {session._back_to.tier}")
             session.rank.enter(group, attempt, session._back_to.step)
             session._epoch = handover.order.epoch_to
             session._change_state("training")

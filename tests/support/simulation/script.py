@@ -47,6 +47,7 @@ class Script:
     reads_folder: bool = False  #: for the data of each step
     handles_sigterm: bool = False  #: it exits only between two steps
     resumes: bool = True
+    takes_slots: bool = False  #: after each step, if it is `LIVE`
     last_status: int = 0  #: after its last save
     export_s: float = 0.0  #: for which rank 0 works on alone after the last step
 

@@ -11,6 +11,7 @@ from support.simulation.script import LIVE, PLAIN, SESSION, SOCKETS, Script
 from support.simulation.story import ENDLESS, Story, Strike
 
 _LIVE = ("snapshot",)
+_FROM_SLOTS = {"rungs": _LIVE, "says": ("goes back to slot",), "never_says": ("goes back to memory",)}
 _NO_ROOM = ("has no room for this node",)
 _FINISHED = ("ends: has finished",)
 _PAGE = ("NEEDS YOU",)
@@ -409,6 +410,10 @@ KNOWN = {
     "live-kill": Story(_script(LIVE), 2, 0, _one("kill_rank"), rungs=_LIVE),
     "live-stop": Story(_script(LIVE), 2, 0, _one("stop_rank"), rungs=_LIVE),
     "live-node-lost": Story(_script(LIVE), 2, 1, _one("lose_follower", is_silent=True), rungs=_LIVE),
+    "live-kill-with-slots": Story(_script(LIVE, takes_slots=True), 2, 0, _one("kill_rank"), **_FROM_SLOTS),
+    "live-node-lost-with-slots": Story(
+        _script(LIVE, takes_slots=True), 2, 1, _one("lose_follower", is_silent=True), **_FROM_SLOTS
+    ),
     "live-leader-lost": Story(
         _script(LIVE), 2, 0, _one("lose_leader", is_silent=False, delay_s=5), rungs=_LIVE
     ),

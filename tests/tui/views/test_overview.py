@@ -30,7 +30,7 @@ JOB = JobRow(
     loss=2.0,
     nodes=["n1"],
     saved=SAVED,
-    safeguards=Safeguards(waits=True, replicas=True, node_ranks=1),
+    safeguards=Safeguards(waits=True, slots=True, node_ranks=1),
 )
 SAFE = replace(
     FULL_UPDATE,
@@ -71,9 +71,9 @@ def test_any_gap_or_doubt_is_not_safe() -> None:
 
 def test_only_a_recovery_that_the_job_has_and_that_is_proved_makes_it_safe() -> None:
     picture = FleetPicture().updated(SAFE)
-    word, why = judge(replace(JOB, proved=Proved(["swap", "standby", "replica", "snapshot"])), picture)
-    assert (word, why.partition("; ")[2]) == ("SAFE", "proved: swap, replica")
-    for rungs in ([], ["swap"], ["swap", "snapshot"]):
+    word, why = judge(replace(JOB, proved=Proved(["swap", "standby", "snapshot"])), picture)
+    assert (word, why.partition("; ")[2]) == ("SAFE", "proved: swap, slot")
+    for rungs in ([], ["swap"], ["swap", "standby"], ["swap", "replica"]):
         job = replace(JOB, proved=Proved(rungs, "change this"))
         assert judge(job, picture) == ("EXPOSED", "no recovery is proved: change this")
     guards = Safeguards(restarts_left=3, node_ranks=1)

@@ -16,7 +16,7 @@ def raised(step: int) -> dict:
 
 @pytest.mark.parametrize(("third_step", "outcome"), [(50, "failed-again"), (90, "recovered")])
 def test_a_recovery_that_was_cut_short_shares_the_outcome_of_the_next(third_step, outcome):
-    events = [raised(50), {"event": "failed-again", "rung": "replica"}]
+    events = [raised(50), {"event": "failed-again", "rung": "snapshot"}]
     events += [raised(50), {"event": "recovered", "rung": "restart"}, raised(third_step)]
     handling = Handling()
     for t_unix_s, event in enumerate(events):

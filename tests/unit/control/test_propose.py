@@ -28,7 +28,7 @@ from support.samples.runbook_world import fleet, plan_for, rank
 
 STALLED = {
     "n1": {"ranks": [rank(0, state="standing", ward=2)]},
-    "n2": {"ranks": [rank(1, state="lost", mark="50 aa"), rank(0, job="other", world_size=1, session="o")]},
+    "n2": {"ranks": [rank(1, state="lost"), rank(0, job="other", world_size=1, session="o")]},
     "n3": {"ranks": [rank(2, state="standing", ward=1)]},
 }
 OPENED = {"incident": "i1", "state": "open", "kind": "rank_died", "title": "t", "node": "n2", "job": "lm"}

@@ -324,15 +324,15 @@ def test_a_plan_that_needs_an_operator_is_not_shown_as_automatic(world: FakeCont
     (incident,) = world.state.incidents.all()
     world.assessor.tick()
     assert world.state.incident(incident.id).choice["automatic"]
-    unproven = Blocker(code="not-proven", text="rank 1 died too early", fatal=False)
-    spoken = {"who": PROPOSER, "blockers": [unproven], "standing": True}
-    nodes = fleet(**STALLED, n2={"ranks": [rank(1, state="lost", mark="50 aa")]})
+    differs = Blocker(code="torch-differs", text="the spare has another torch", fatal=False)
+    spoken = {"who": PROPOSER, "blockers": [differs], "standing": True}
+    nodes = fleet(**STALLED, n2={"ranks": [rank(1, state="lost")]})
     plan = msgspec.structs.replace(plan_for(nodes), incident=incident.id, **spoken)
     world.state.write(parse("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)}))
     world.assessor.tick()
     choice = world.state.incident(incident.id).choice
     assert (choice["action"], choice["automatic"]) == ("swap_now", False)
-    assert choice["why"][0] == "an operator must apply the plan: rank 1 died too early"
+    assert choice["why"][0] == "an operator must apply the plan: the spare has another torch"
     shown = " ".join(incident_page(world.state.incident(incident.id)).text(None, False).split())
     assert "assessment: swap_now because: an operator must apply" in shown
     world.read_only = "it is read-only"

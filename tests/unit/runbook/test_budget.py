@@ -1,4 +1,4 @@
-"""A budget decides the kind of recovery and the intervals, from what the ranks have measured."""
+"""A budget decides the intervals of slots, snapshots and checkpoints, from what the ranks have measured."""
 
 import subprocess
 import sys
@@ -80,9 +80,9 @@ def test_a_budget_that_is_no_percentage_is_an_error_with_its_line(tmp_path, valu
 
 
 @pytest.mark.parametrize("step_s", [0.01, 1.0, 60.0])
-def test_only_a_job_without_a_budget_keeps_its_votes(step_s):
+def test_only_a_job_with_a_budget_gets_a_share_for_its_slots(step_s):
     job = job_with(Costs(step_s=0.004), step_s, slot_steps=0)
-    assert cadence_for(job).goes_back
+    assert cadence_for(job).is_budgeted
     assert cadence_for(job).slot_share == cadence_for(job, Interval(7)).slot_share > 0
     assert cadence_for(job, Interval(7), share=0.0) == Cadence(7)
 
@@ -102,13 +102,14 @@ def test_snapshots_leave_their_share_to_slots_that_replace_them_but_checkpoints_
 
 
 def test_a_job_that_follows_its_written_interval_gets_no_new_order():
-    job = job_with(Costs(step_s=0.0045), cadence=Cadence(9, goes_back=True))
+    ordered = cadence_for(job_with(Costs(step_s=0.0045), slot_steps=0), Interval(9))
+    job = job_with(Costs(step_s=0.0045), cadence=ordered, slot_steps=1)
     assert cadence_for(job, Interval(9)) is None
 
 
 def test_a_written_interval_is_kept_and_an_operators_setting_is_left_alone():
-    costly = job_with(Costs(step_s=0.1))
-    assert cadence_for(costly, Interval(7)) == Cadence(7, goes_back=True)
+    costly = job_with(Costs(step_s=0.1), slot_steps=0)
+    assert cadence_for(costly, Interval(7)) == Cadence(7, slot_share=budget.slot_share(costly, 0.01))
     assert cadence_for(costly, Cadence(7), share=0.0) == Cadence(7)
 
 
@@ -117,12 +118,12 @@ def test_ranks_of_an_earlier_release_get_no_order_that_they_would_drop():
 
 
 @given(st.floats(1e-5, 1), st.floats(1e-3, 100), st.floats(1e-2, 60), st.floats(1e-3, 0.2))
-def test_the_measured_cost_ends_within_the_budget(votes_s, snapshot_s, step_s, share):
-    costs = Costs(step_s=votes_s, snapshot_s=snapshot_s, copy_s=snapshot_s)
+def test_the_measured_cost_ends_within_the_budget(in_step_s, snapshot_s, step_s, share):
+    costs = Costs(step_s=in_step_s, snapshot_s=snapshot_s, copy_s=snapshot_s)
     cadence = cadence_for(job_with(costs, step_s), share=share)
     costs = replace(costs, step_s=1e-9)
-    job = job_with(costs, step_s, cadence, goes_back=True)
-    found = budget.overhead(job, share, Wanted(ADVISED, "", share))
+    job = job_with(costs, step_s, cadence)
+    found = budget.overhead(job, share)
     assert found.total <= share
     assert "OVER" not in found.text
     assert cadence_for(job, share=share) is None
@@ -137,16 +138,14 @@ def test_the_interval_is_the_shortest_that_the_budget_pays_for():
 
 
 def test_the_guards_count_and_leave_less_for_snapshots():
-    cadence = Cadence(50, goes_back=True)
+    cadence = Cadence(50)
     jobs_by_guards = {
-        guards_s: job_with(
-            Costs(step_s=1e-4, snapshot_s=0.02, guards_s=guards_s), 0.1, cadence, goes_back=True
-        )
+        guards_s: job_with(Costs(step_s=1e-4, snapshot_s=0.02, guards_s=guards_s), 0.1, cadence)
         for guards_s in (0.0, 2e-4, 4e-3)
     }
     shares = [2 * budget.saving_share(job, 0.01, goes_back=True) for job in jobs_by_guards.values()]
     assert shares == pytest.approx([0.009, 0.007, 0.006])
-    found = budget.overhead(jobs_by_guards[4e-3], 0.01, Wanted(ADVISED, "", 0.01))
+    found = budget.overhead(jobs_by_guards[4e-3], 0.01)
     assert found.steps == pytest.approx(0.041)
     assert found.text.endswith("OVER the budget of 1 %, since its steps take only 100 ms")
 
@@ -158,17 +157,17 @@ def test_early_checkpoints_leave_most_of_the_budget_to_the_snapshots_that_a_kill
         job = job_with(Costs(snapshot_s=0.2), cadence=cadence, saving=saving)
         return change(job, CHECKPOINTS, Wanted(ADVISED, "", 0.01), MEASURES).schedule.every_s
 
-    assert checkpoints_s(Cadence(50, goes_back=True)) == pytest.approx(3 * checkpoints_s(None), abs=3)
+    assert checkpoints_s(Cadence(50)) == pytest.approx(3 * checkpoints_s(None), abs=3)
 
 
 def test_costly_steps_still_leave_half_of_the_budget_to_the_snapshots_that_a_kill_needs():
     costs = Costs(snapshot_s=0.04, guards_s=2e-3)
-    going_back = Cadence(500, overlaps=True, goes_back=True)
+    going_back = Cadence(500, overlaps=True)
 
     def job_saving_every(every_s):
         order = Checkpointing("ab" * 8, "default", "0" * 64, Schedule(every_steps=9, every_s=every_s))
         saving = Saving(order, step=5, stall_s=0.1, write_s=0.1, size_bytes=10**6)
-        return job_with(costs, 0.1, going_back, goes_back=True, saving=saving)
+        return job_with(costs, 0.1, going_back, saving=saving)
 
     schedule = change(job_saving_every(9999.0), CHECKPOINTS, Wanted(ADVISED, "", 0.01), MEASURES).schedule
     assert 0.04 / (0.1 * cadence_for(job_saving_every(schedule.every_s)).memory_steps) >= 0.005
@@ -185,9 +184,19 @@ def test_a_guard_that_has_lost_its_core_does_not_count_that_time():
 
 
 def test_a_job_over_its_budget_says_why():
-    assert budget.overhead(job_with(Costs()), 0.01, None) is None
-    job = job_with(Costs(step_s=0.05))
-    assert "OVER" not in budget.overhead(job, 0.01, Wanted(ADVISED, "", 0.01)).text
-    assert budget.overhead(job, 0.01, None).text == (
-        "at least 5 % of the training time (steps 5 %); OVER the budget of 1 %, since it takes no snapshots"
+    assert budget.overhead(job_with(Costs()), 0.01) is None
+    assert "OVER" not in budget.overhead(job_with(Costs(step_s=0.005)), 0.01).text
+    assert budget.overhead(job_with(Costs(step_s=0.05)), 0.01).text == (
+        "at least 5 % of the training time (steps 5 %); OVER the budget of 1 %,"
+        " since its steps take only 1.0 s"
     )
+
+
+def test_without_snapshots_a_kill_costs_the_steps_since_a_slot_or_else_a_checkpoint():
+    def loss(**more):
+        return budget.kill_loss(job_with(Costs(), cadence=Cadence(), mode="snapshot", **more))
+
+    assert loss(slot_steps=0) is None
+    assert loss(slot_steps=1).text.endswith("back to a slot; with its node, the steps since a checkpoint")
+    assert loss(slot_steps=1, buddy_node="n2").text.endswith("the steps since a checkpoint")
+    assert loss(slot_steps=1, buddy_node="n2", sent_slot_steps=4, sent_slot_lag_steps=2).node_steps == 6

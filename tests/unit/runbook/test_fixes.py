@@ -6,7 +6,7 @@ import pytest
 import typer
 from msgspec.structs import replace
 
-from gridagent.wire import Protection
+from gridagent.wire import Cadence, Protection, Replication
 from gridctl.actions.fixing import _resolve, _without_incident, fixes_for, the_one
 from gridctl.cli.app import root
 from gridctl.cli.stalls import risk_facts
@@ -26,7 +26,7 @@ from gridctl.runbook.fixes import FixInputs
 from gridctl.runbook.swap.selection import select
 from gridctl.tui.frame.header import fleet_summary, stall_line
 from support.samples.incident_kinds import incident_kinds
-from support.samples.runbook_world import JOB, NOW, fleet, node, plan_for, rank, status
+from support.samples.runbook_world import JOB, NOW, SERIES, fleet, node, plan_for, rank, slots_of, status
 
 CLI = typer.main.get_command(root)
 
@@ -43,7 +43,8 @@ def world(others="training", second=None, protection=None, **changes):
     """The job's rank 1, on n2, has the fields `second`."""
 
     def one(number, **more):
-        guard = Protection(attempts=True, buddy=(number + 1) % 3, **(protection or {}))
+        order = Replication(SERIES, Cadence(), f"n{(number + 1) % 3 + 1}")
+        guard = Protection(attempts=True, buddy=(number + 1) % 3, replication=order, **(protection or {}))
         more = {"state": others, "ward": (number - 1) % 3, "t_step_unix_s": NOW - 30, **more}
         return {"ranks": [rank(number, protection=guard, **more)]}
 
@@ -51,7 +52,7 @@ def world(others="training", second=None, protection=None, **changes):
 
 
 def dead(**more):
-    return world("standing", {"state": "lost", "connected": False, "mark": "50 abc"}, **more)
+    return world("standing", {"state": "lost", "connected": False}, **more)
 
 
 def silent(others="standing", **more):
@@ -92,7 +93,7 @@ def check_accepted(fix, nodes):
     elif fix.action == "reset":
         assert not list(reset.process_blockers(nodes[fix.node]))
     elif fix.plans:
-        assert select(fix.request(), nodes, Policy()).moves or fix.shrink
+        assert select(fix.request(), nodes, Policy(), snapshots=slots_of(nodes)).moves or fix.shrink
     if fix.command.startswith("gridctl "):
         command, words = CLI, shlex.split(fix.command.replace("STEP", "1"))[1:]
         while words and words[0] in getattr(command, "commands", ()):

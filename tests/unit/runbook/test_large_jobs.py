@@ -25,7 +25,18 @@ from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import members_of, select
 from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from support.samples.large_jobs import as_before, large_fleet
-from support.samples.runbook_world import JOB, NOW, FakeFleet, fleet, launch, node, plan_for, report, status
+from support.samples.runbook_world import (
+    JOB,
+    NOW,
+    FakeFleet,
+    fleet,
+    launch,
+    node,
+    plan_for,
+    report,
+    slots_of,
+    status,
+)
 from support.work import peak_bytes
 
 SERIES = "0" * 16
@@ -35,9 +46,9 @@ HANDOVERS = ("hot-swap", "recover-rank", "recover-node", "standby-add", ROLLBACK
 
 def handover(runbook: str, ranks: int, **reported: Any) -> Plan:
     nodes = large_fleet(ranks, 9 if runbook.startswith("recover") else -1, protection=PROTECTED)
-    stored = StoredSnapshots([Copy("n1", Snapshot(SERIES, at, 0, 40)) for at in range(ranks)], "requested")
+    stored = StoredSnapshots([Copy("n1", Snapshot(SERIES, at, 0, 40)) for at in range(ranks)])
     request = Request(runbook=runbook, node="n2")
-    chosen = select(request, nodes, Policy(), snapshots=stored if runbook == ROLLBACK else None)
+    chosen = select(request, nodes, Policy(), snapshots=stored if runbook == ROLLBACK else slots_of(nodes))
     reports = [report(member.rank, **reported) for member in chosen.reporters]
     launches = [launch(move.rank) for move in chosen.moves]
     return build(chosen, reports, launches, nodes, Policy(), ids=("p", "h", "i"), now_unix_s=NOW)

@@ -7,11 +7,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.wire import Blocker, CutReport, LaunchSpec, RankStatus
+from gridagent.wire import (
+    Blocker,
+    Cadence,
+    CutReport,
+    LaunchSpec,
+    Protection,
+    RankStatus,
+    Replication,
+    Snapshot,
+)
 from gridctl.errors import Refused
 from gridctl.model.display.plan_text import consequences
 from gridctl.model.fleet import Node, jobs, missed
-from gridctl.model.plans import Cost, Plan, Request
+from gridctl.model.plans import NOT_PROVEN, Cost, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine import gates, progress
 from gridctl.runbook.engine.checks import CHECKS, Context, settled
@@ -20,7 +29,21 @@ from gridctl.runbook.engine.references import launches_in, resolve
 from gridctl.runbook.swap.cost import estimate_cost
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
-from support.samples.runbook_world import NOW, FakeFleet, fleet, node, plan_for, rank, report, spare, status
+from gridctl.runbook.swap.sources import Copy, StoredSnapshots
+from support.samples.runbook_world import (
+    NOW,
+    SERIES,
+    FakeFleet,
+    fleet,
+    launch,
+    node,
+    plan_for,
+    rank,
+    report,
+    slots_of,
+    spare,
+    status,
+)
 
 
 def standing(number: int, **more: Any) -> Any:
@@ -28,7 +51,7 @@ def standing(number: int, **more: Any) -> Any:
 
 
 def nodes(**changes: dict[str, Any]) -> dict[str, Node]:
-    """Rank 1 on n2 has died; ranks 0 and 2 are stalled, and rank 2 holds its buddy state."""
+    """Rank 1 on n2 has died; ranks 0 and 2 are stalled, and rank 2 keeps its start-up recording."""
     base = {
         "n1": {"ranks": [standing(0)]},
         "n2": {"ranks": [rank(1, state="lost")]},
@@ -46,7 +69,7 @@ def test_a_job_is_stalled_while_its_survivors_hold_the_step() -> None:
     assert jobs(nobody.values())[0].state == "incomplete", "the node of rank 1 was never seen"
 
 
-def test_the_buddy_is_the_source_for_a_dead_rank() -> None:
+def test_the_buddy_acts_for_a_dead_rank_and_all_go_back_to_their_slots() -> None:
     plan = plan_for(nodes())
     move = plan.moves[0]
     assert (move.rank, move.dead, move.origin) == (1, True, "n2")
@@ -68,8 +91,10 @@ def test_the_buddy_is_the_source_for_a_dead_rank() -> None:
     launch = steps["specialise"].calls[0].args["launch"]["$launch"]
     assert launch["node"] == "n2"
     assert "n2" in {call.node for call in steps["end"].calls}
-    assert any("has died" in note and "donor replica rank 2" in note for note in plan.notes)
-    assert plan.cost.steps_lost == 0
+    assert any("has died" in note for note in plan.notes)
+    back = [call.args["back_to"] for call in steps["join"].calls]
+    assert [(one["rank"], one["step"], one["tier"]) for one in back] == [(n, 49, "slot") for n in (0, 2, 1)]
+    assert (plan.cost.steps_lost, plan.uses_slots, plan.blockers) == (1, True, [])
 
 
 def test_a_new_owner_that_died_at_once_is_replaced_while_the_old_one_is_frozen() -> None:
@@ -81,9 +106,8 @@ def test_a_new_owner_that_died_at_once_is_replaced_while_the_old_one_is_frozen()
 
 def test_all_dead_ranks_come_back_at_one_boundary() -> None:
     both = nodes(n3={"ranks": [rank(2, state="lost")]}, n4={"spares": [spare(), spare("b")]})
-    with pytest.raises(Refused, match="no live rank holds") as refused:  # rank 2 was rank 1's buddy
-        plan_for(both)
-    assert refused.value.code == "state-lost"
+    without_buddy = plan_for(both)  # rank 2 was rank 1's
+    assert [(move.rank, move.source.session) for move in without_buddy.moves] == [(1, "s0"), (2, "s0")]
     four = [
         {"ranks": [standing(0, ward=3, world_size=4)]},
         {"ranks": [rank(1, state="lost", world_size=4), rank(3, state="lost", session="s3", world_size=4)]},
@@ -205,23 +229,10 @@ def test_a_rank_unknown_to_a_restarted_agent_is_dead_if_the_others_are_stalled()
     assert jobs(elsewhere.values())[0].ranks[1].node == "n4"
 
 
-def test_the_record_of_a_dead_process_survives_the_death_of_its_agent() -> None:
-    before = nodes(n2={"ranks": [rank(1)]})
-    others = list(before.values())
-    mark = f"50 {'ab' * 32}"
-    unmarked = node(status("n2"))
-    found = msgspec.structs.replace(unmarked, missed=missed(before["n2"], unmarked, others))
-    plan = plan_for({**nodes(), "n2": found})
-    assert ([b.code for b in plan.blockers], plan.moves[0].source.mark) == (["not-proven"], "")
-    marked = node(status("n2", marks={"s1": mark, "other": mark}))
-    found = msgspec.structs.replace(marked, missed=missed(found, marked, others))
-    plan = plan_for({**nodes(), "n2": found})
-    assert (plan.blockers, plan.moves[0].source.mark) == ([], mark)
-
-
 def silent(**changes: dict[str, Any]) -> dict[str, Node]:
     """n2 is unreachable; rank 1 was training there at the last poll, and the others are stalled."""
-    found = nodes(**{"n2": {"ranks": [rank(1)]}, **changes})
+    protection = Protection(replication=Replication(SERIES, Cadence(), "n3"))
+    found = nodes(**{"n2": {"ranks": [rank(1, protection=protection)]}, **changes})
     return {**found, "n2": msgspec.structs.replace(found["n2"], reachable=False, error="timed out")}
 
 
@@ -278,7 +289,9 @@ def test_an_assume_dead_plan_is_stale_once_the_node_responds() -> None:
 
 def test_a_rank_with_an_unknown_launch_is_started_like_its_donor_with_its_own_number() -> None:
     found = silent()
-    selection = select(Request(node="n2", who="ann", assume_dead=True), found, Policy())
+    selection = select(
+        Request(node="n2", who="ann", assume_dead=True), found, Policy(), snapshots=slots_of(found)
+    )
     base = LaunchSpec(
         job="lm",
         rank=2,
@@ -351,7 +364,7 @@ def recovery_cost(startups_s: tuple[float, float], reported_s: float) -> Cost:
         n1={"ranks": [standing(0, startup_s=startups_s[0])]},
         n3={"ranks": [standing(2, startup_s=startups_s[1])]},
     )
-    selection = select(Request(node="n2"), stalled, Policy())
+    selection = select(Request(node="n2"), stalled, Policy(), snapshots=slots_of(stalled))
     return estimate_cost(selection, [report(1, startup_s=reported_s, step_s_median=0.5)], Policy(), (), {})
 
 
@@ -370,12 +383,22 @@ def test_a_stalled_job_waits_for_the_scripts_start_and_two_steps(
     assert recovery_cost(startups_s, reported_s).preparation_s == expected_s
 
 
-def test_a_state_that_cannot_be_compared_is_unverified_and_not_known_to_differ() -> None:
-    plan = plan_for(nodes(n2={"ranks": [rank(1, state="lost", mark="")]}))
-    (unproven,) = plan.blockers
-    assert (unproven.code, plan.identity, plan.accepts_differences) == ("not-proven", "unverified", True)
+def test_a_stored_plan_whose_state_could_not_be_compared_is_unverified_and_not_known_to_differ() -> None:
+    unproven = Blocker(NOT_PROVEN, "rank 1 died before recording its state", False)
+    plan = msgspec.structs.replace(plan_for(nodes()), blockers=[unproven], bit_identical=False)
+    assert (plan.identity, plan.accepts_differences) == ("unverified", True)
     assert ("bit-identical", "cannot be checked beforehand, see below") in consequences(plan)
     run = progress.view("r1", plan, progress.RunProgress(state="done", done={"cut": []}), driven=False)
     assert (run.identity, run.differs, run.unverified) == ("unverified", [], [unproven.text])
     differs = Blocker("state-lost", "a counter is lost", False)
     assert msgspec.structs.replace(plan, blockers=[unproven, differs]).identity == "no"
+
+
+def test_auto_may_go_back_to_slots_but_to_a_snapshot_only_within_its_limit() -> None:
+    plan = plan_for(nodes())
+    assert (plan.cost.steps_lost, gates.reasons_against_auto(plan, 0)) == (1, [])
+    stored = StoredSnapshots([Copy("n1", Snapshot(SERIES, number, 0, 49)) for number in range(3)])
+    selection = select(Request(node="n2"), nodes(), Policy(), snapshots=stored)
+    plan = build(selection, [report(1)], [launch(1)], nodes(), Policy(), ids=("p", "h", "i"), now_unix_s=NOW)
+    assert gates.reasons_against_auto(plan, 0) == ["it loses 1 step, auto_steps_lost_max allows 0"]
+    assert gates.reasons_against_auto(plan, 1) == []

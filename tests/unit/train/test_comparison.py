@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.train.collectives.mismatch import VOTE, Waiting, deadlock
+from gridagent.train.collectives.mismatch import MEETING, Waiting, deadlock
 from gridagent.train.proof.comparison import Observation, Pass, PendingMark, distance, judge, without_repeat
 
 VALUES = torch.randn(1000, generator=torch.Generator().manual_seed(0))
@@ -69,7 +69,7 @@ def waits(method, line, members=(0, 1, 2)):
 
 
 def test_ranks_in_different_collectives_are_named_with_their_lines():
-    text = deadlock({0: waits(VOTE, 30), 1: waits("barrier", 12), 2: waits(VOTE, 30)})
+    text = deadlock({0: waits(MEETING, 30), 1: waits("barrier", 12), 2: waits(MEETING, 30)})
     assert (
         "rank 1 in barrier at train.py:12, in step 9; ranks 0, 2 in the end of its step at train.py:30"
         in text

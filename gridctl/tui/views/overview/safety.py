@@ -94,12 +94,14 @@ def _proved(job: JobRow, picture: FleetPicture) -> list[str]:
     """Return the rungs that the job both has and is known to survive."""
     guards = job.safeguards
     assert guards is not None
-    has = {
-        "swap": True,
-        "standby": _standbys(job, picture) >= job.ranks,
-        "snapshot": guards.slots or guards.has_snapshot(job.step),
+    proved = job.proved.rungs if job.proved else []
+    holds = {
+        "swap": "swap" in proved,
+        "standby": "standby" in proved and _standbys(job, picture) >= job.ranks,
+        "slot": "snapshot" in proved and guards.slots,  # one proof covers both
+        "snapshot": "snapshot" in proved and guards.has_snapshot(job.step),
     }
-    rungs = [rung for rung in (job.proved.rungs if job.proved else ()) if has.get(rung)]
+    rungs = [rung for rung in holds if holds[rung]]
     return rungs + (["restart"] if guards.restarted and guards.restarts_left > 0 else [])
 
 

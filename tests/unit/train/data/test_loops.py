@@ -22,22 +22,13 @@ def test_a_takeover_also_updates_the_epoch_passed_to_a_function():
     def train(epoch, other):
         if epoch == 0:
             loops.load_state_dict({**loops.state_dict(), "epoch": 3})
-            loops.resume(30, restored=True)
+            loops.resume(30)
         seen.append((epoch, other))
 
     for epoch in loops.epochs(0, 5):
         train(epoch, 0)
         seen.append(epoch)
     assert seen == [(3, 0), 3, (4, 0), 4]
-
-
-def test_rewinding_an_aborted_step_does_not_rewind_the_epoch():
-    loops, seen = Loops(), []
-    for epoch in loops.epochs(1, 3):
-        loops.load_state_dict({**loops.state_dict(), "epoch": 0})
-        loops.resume(5, restored=False)
-        seen.append((epoch, loops.state_dict()["epoch"]))
-    assert seen == [(1, 1), (2, 2)]
 
 
 def test_the_state_of_another_loop_is_refused():
@@ -53,7 +44,7 @@ def test_an_aborted_step_is_repeated_and_one_that_never_ends_is_an_error():
     loops, done, seen = Loops(), [0], []
     for step in loops.steps(lambda: done[0], 3):
         if step == 1 and seen == [0]:
-            loops.resume(1, restored=False)
+            loops.resume(1)
         else:
             done[0] += 1
         seen.append(step)

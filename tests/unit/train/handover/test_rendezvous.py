@@ -46,7 +46,7 @@ def test_only_the_coordinator_reads_all_keys(ranks: int) -> None:
         known = [members[rank]] if rank else members
         return (
             vote(stores[rank], rank, ranks, rank != 70, 600.0),
-            agree_on_boundary(rendezvous, known, rank, 8 + (rank == 99), entered=True),
+            agree_on_boundary(rendezvous, known, rank, 8 + (rank == 99)),
             rendezvous.check_in(f"s{rank}", [member.session for member in known]),
         )
 
@@ -55,21 +55,14 @@ def test_only_the_coordinator_reads_all_keys(ranks: int) -> None:
     assert {len(store.keys) for store in stores[1:]} == {7}
 
 
-def test_all_ranks_get_the_same_boundary_or_the_same_refusal() -> None:
+def test_all_ranks_get_the_same_boundary_wherever_they_are_blocked() -> None:
     for seed in range(200):
         draw, store, members = random.Random(seed), HashStore(), survivors(3)
-        positions = [(draw.choice([7, 8, 8, 9]), draw.random() < 0.8) for _ in members]
-        furthest = max(step for step, _ in positions)
-        sound = all(at[0] == furthest or at == (furthest - 1, True) for at in positions)
-        for rank, (step, entered) in enumerate(positions):
-            store.set(f"stand/{rank}", f"{step} {int(entered)}")
-        for rank, (step, entered) in enumerate(positions):
-            rendezvous = Rendezvous(store, 3, rank == 0, str)
-            if sound:
-                assert agree_on_boundary(rendezvous, members, rank, step, entered=entered) == furthest
-                continue
-            with pytest.raises(HandoverError, match="no vote can have caused this"):
-                agree_on_boundary(rendezvous, members, rank, step, entered=entered)
+        steps = [draw.choice([7, 8, 9, 10]) for _ in members]
+        for rank, step in enumerate(steps):
+            store.set(f"stand/{rank}", str(step))
+        for rank, step in enumerate(steps):
+            assert agree_on_boundary(Rendezvous(store, 3, rank == 0, str), members, rank, step) == max(steps)
 
 
 def test_nobody_passes_while_a_member_is_missing() -> None:

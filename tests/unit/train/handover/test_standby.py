@@ -18,8 +18,11 @@ from gridagent.train.rank.inventory import RankState, StateEntry, StateError, di
 from gridagent.train.replication import leader, snapshots
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
+from gridagent.train.replication.standby_slots import StandbySlots
 from gridagent.train.transport import partial
 from gridagent.train.transport.interface import Transport
+from gridagent.train.transport.partial import Head
+from gridagent.train.transport.splitting import Split
 from support.samples.transfers import connected
 
 OPTIMIZERS = sorted(
@@ -35,7 +38,7 @@ class Rank:
     """The parts of a session that the leader and the follower use."""
 
     def __init__(self, name: str, **options: Any) -> None:
-        self.name, self.step, self.rank = name, 0, 0
+        self.name, self.step, self.rank, self.generation = name, 0, 0, 3
         tables = [nn.Embedding(rows, 64, sparse=name == "SparseAdam") for rows in (300, 100, 70)]
         self.model = nn.ModuleList(tables)
         groups = [{"params": item.parameters(), "lr": 0.01 / (at + 1)} for at, item in enumerate(tables)]
@@ -74,12 +77,16 @@ class Rank:
 
 
 class Pair:
-    def __init__(self, name: str, near: Transport, far: Transport, **options: Any) -> None:
+    def __init__(
+        self, name: str, near: Transport, far: Transport, split: Split | None = None, **options: Any
+    ) -> None:
+        """With a `split`, the standby stays, and the rank has a slot at each boundary."""
         self.rank: Any = Rank(name, **options)
         self.spare: Any = Rank(name, **options)
         self.spare.state.poison()
-        self.leader = Leader(self.rank, near, lambda: False)
-        self.follower = Follower(self.spare, self.spare.feeds, far, wire.Following("h", "j", 0, "s", True))
+        self.leader = Leader(self.rank, near, lambda: False, split and (lambda: split))
+        status = wire.Following("h", "j", 0, "s", standby=split is not None)
+        self.follower = Follower(self.spare, self.spare.feeds, far, status)
         self.follower.start()
 
     def step(self, after: Callable[[], object] = lambda: None) -> set[str]:
@@ -141,15 +148,12 @@ def test_the_copy_is_spread_over_steps_and_the_hottest_comes_last(monkeypatch: p
 
 
 @pytest.mark.parametrize("whose", ["rank", "spare"])
-def test_an_untracked_change_is_repaired_and_disables_catching_up(whose: str) -> None:
+def test_an_untracked_change_is_repaired(whose: str) -> None:
     with pair() as it:
         it.step()
         weight = getattr(it, whose).model[2].weight
         assert it.step(lambda: weight.data[3, 5].mul_(1.0000002)) == {"model/2.weight"}
         assert it.spare.digests() == it.rank.digests()
-        it.rank.train()
-        it.follower.stop()
-        assert not it.follower.catch_up(it.rank.step)
 
 
 def test_a_digest_finds_a_change_that_checksums_miss() -> None:
@@ -160,26 +164,55 @@ def test_a_digest_finds_a_change_that_checksums_miss() -> None:
         assert [sent for _ in range(partial.DIGEST_STEPS) if (sent := it.step())] == [{"model/2.weight"}]
 
 
-def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
-    def abort_step(*_: object) -> None:
-        raise InterruptedError
+def slot_of(step: int, generation: int = 3, tier: str = "slot") -> wire.Snapshot:
+    return wire.Snapshot("0123abcd", 0, generation, step, tier)
 
+
+@pytest.mark.parametrize("name", ["AdamW", "LBFGS"])
+def test_a_standby_has_the_last_two_slots_although_its_own_state_moves_on(name: str) -> None:
+    with pair(name, split=Split()) as it:
+        true = {}
+        for _ in range(4):
+            it.step()
+            true[it.rank.step] = digests(partial.live_inventory(it.rank.state))
+        it.rank.train()  # the rank dies in this step
+        it.follower.stop()
+        assert (it.follower.status.state, it.follower.status.slots) == ("hot", [(3, 4), (3, 5)])
+        for step in (4, 5):
+            head, entries = it.follower.slot(slot_of(step))
+            assert (head.step, digests(list(entries.values()))) == (step, true[step])
+        assert not any(
+            map(it.follower.slot, (slot_of(3), slot_of(6), slot_of(5, 2), slot_of(5, 3, "memory")))
+        )
+
+
+def test_a_standby_that_has_applied_an_update_is_no_longer_at_the_boundary() -> None:
     with pair() as it:
         it.step()
-        before = it.spare.digests()["parameters"]
-        hooks = it.rank.optimizer._optimizer_step_pre_hooks
-        commit = next(reversed(hooks))
-        vote = it.rank.optimizer.register_step_pre_hook(abort_step)
-        hooks.move_to_end(commit)
-        with pytest.raises(InterruptedError):
-            it.rank.train()
+        boundary = it.rank.step
+        assert it.follower.has_state_at(boundary)
+        it.rank.train()
         it.follower.stop()
-        assert it.follower.has_state_at(it.rank.step)
-        assert it.spare.digests()["parameters"] == before
-        vote.remove()
-        it.rank.optimizer.step()
-        assert it.follower.catch_up(it.rank.step + 1)
-        assert it.spare.digests() == it.rank.digests()
+        assert not it.follower.has_state_at(boundary)
+        assert not it.follower.has_state_at(boundary + 1)
+
+
+def test_a_standbys_slots_omit_other_ranks_parts_and_share_what_has_not_changed() -> None:
+    live = {name: StateEntry(name, "parameters", torch.zeros(4)) for name in ("own", "frozen", "theirs")}
+    live["loader"] = StateEntry("loader", "other", b"")
+    slots, sharers = StandbySlots(), {"parameters": [0, 1]}
+    for step in (1, 2, 3):
+        live["own"].data.fill_(step)
+        live["loader"] = StateEntry("loader", "other", b"%d" % step)
+        head = Head("ended", step, slot_generation=3, elsewhere=["theirs"], sharers=sharers)
+        slots.keep(head, live, partial.checksums(live.values(), step))
+    live["frozen"].data.fill_(9)
+    (_, older), (head, newer) = (slots.get(slot_of(step)) for step in (2, 3))
+    assert (head.kept, head.sharers, head.rest_bytes) == (["theirs"], sharers, 16)
+    assert newer.keys() == {"own", "frozen", "loader"}
+    found = [(one["own"].data[0], one["frozen"].data[0], one["loader"].data) for one in (older, newer)]
+    assert found == [(2, 0, b"2"), (3, 0, b"3")]
+    assert older["frozen"] is newer["frozen"]
 
 
 @given(st.integers(1, 40_000), st.integers(0, 7), st.data())

@@ -12,7 +12,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from gridagent.train.rank.inventory import RankState, StateError
 from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.eligibility import wrapper_optimizer
-from gridagent.train.step.fsdp import replica_shift
+from gridagent.train.step.fsdp import has_replicas
 
 
 class Counting(torch.optim.SGD):
@@ -143,8 +143,8 @@ def test_a_sharded_optimizers_state_is_its_partition_and_has_no_replica() -> Non
     for given in (zero, zero.optim):
         state = RankState(with_local_optimizers({"model": model, "optimizer": given}))
         assert "optimizer/0/exp_avg" in [entry.name for entry in state.inventory()]
-        assert replica_shift(state, 1) == 0
-    assert replica_shift(RankState({"model": model, "sgd": torch.optim.SGD(model.parameters())}), 1) is None
+        assert not has_replicas(state, 1)
+    assert has_replicas(RankState({"model": model, "sgd": torch.optim.SGD(model.parameters())}), 1)
     overlapped = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, overlap_with_ddp=True)
     with pytest.raises(StateError, match="overlap_with_ddp=True steps in a DDP hook"):
         RankState({"optimizer": overlapped}).inventory()

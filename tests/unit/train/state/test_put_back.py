@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gridagent.train.rank.inventory import RankState, StateError
 from gridagent.train.state import packing
 from gridagent.train.state.packing import PackError, pack, put_back, unpack
-from gridagent.train.step.undo import Window
+from gridagent.train.state.small_state import SmallState
 from gridagent.train.transport.pieces import TransferError
 from support.samples.transfers import move
 
@@ -427,8 +427,8 @@ class Ema:
             self.weights[name].copy_(value)
 
 
-def test_a_rewind_preserves_object_identity() -> None:
-    """Including objects that the aborted step replaced or deleted."""
+def test_restoring_the_small_state_preserves_object_identity() -> None:
+    """Including objects that were replaced or deleted since."""
     running, seen, meters = torch.zeros(1), [0], Meters(a=1)
     own: dict[str, Any] = {
         "running": running,
@@ -437,15 +437,14 @@ def test_a_rewind_preserves_object_identity() -> None:
         "last": Record(1, 2),
         "phase": Phase.WARM,
     }
-    window = Window(registered(own=own))
-    window.begin()
+    saved = SmallState(registered(own=own))
     running += 1
     seen.append(1)
     meters["b"] = 2
     own["running"] = running * 2
     own["phase"] = own["phase"] + 1
     del own["last"]
-    window.rewind()
+    saved.restore()
     assert (running.tolist(), seen, meters) == ([0.0], [0], {"a": 1})
     assert own["seen"] is seen
     assert own["meters"] is meters

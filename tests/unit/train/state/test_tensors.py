@@ -11,8 +11,8 @@ from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.rank.inventory import RankState, StateError, digests, local
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
+from gridagent.train.state.small_state import SmallState
 from gridagent.train.state.tensors import parts
-from gridagent.train.step.undo import Window
 from gridagent.train.transport import partial
 from gridagent.train.transport.host_copy import HostCopy, on_host
 from support.jobs.quantised import Format, Model, Momentum, Opaque, Quantised
@@ -85,21 +85,14 @@ def test_every_part_is_digested_and_staged():
     assert torch.equal(pieces["opt/1/momentum@codes"].tensor, momentum.codes)
 
 
-def test_an_aborted_step_is_undone_and_a_write_to_a_part_is_noticed():
+def test_the_parts_of_the_small_state_are_restored():
     state = rank(1, 2)
-    model, window = state.modules["model"], Window(state)
-    before = digests(state.inventory())
-    window.begin()
-    contents = window.contents()
-    model(torch.ones(4, 8)).sum().backward()
+    before, saved = digests(state.inventory()), SmallState(state)
+    state.modules["model"](torch.ones(4, 8)).sum().backward()
     state.trees["own"]["average"].store(torch.ones(8))
-    window.rewind()
+    assert digests(state.inventory()) != before
+    saved.restore()
     assert digests(state.inventory()) == before
-    state.optimizers["opt"].state[model.layer.bias]["momentum"].scale.mul_(2)
-    assert "the optimizers' state was changed" in window.repeat_blocker()
-    assert window.contents() != contents
-    model.frozen.codes.zero_()
-    assert "parameters were changed" in window.repeat_blocker()
 
 
 def test_a_wrapper_in_a_wrapper_is_rebuilt_or_filled():
@@ -185,10 +178,7 @@ def test_a_tensor_without_readable_memory_is_refused(place, kind):
     for read in (local, memory_of):
         with pytest.raises(StateError):
             read(tensor)
-    window = Window(state)  # the steps go on
-    window.begin()
-    window.ended()
-    assert window.repeat_blocker() or place == "optimizer"
+    SmallState(state).restore()  # the steps go on
 
 
 def test_bytes_are_never_read_from_a_wrapper_or_beyond_a_storage():

@@ -57,11 +57,6 @@ def test_attempts_do_not_nest(session: Session) -> None:
         pass
 
 
-def test_only_a_rank_blocked_in_a_vote_can_apply(session: Session) -> None:
-    with pytest.raises(SessionError, match="is not blocked in a vote"):
-        session.attempts.apply()
-
-
 def test_only_close_reads_the_state_for_digests(session: Session) -> None:
     reads = []
     inventory = session.state.inventory

@@ -1,52 +1,28 @@
-"""All ranks choose the same mode of recovery, and only one that each of them can follow."""
-
-import itertools
-from dataclasses import replace
+"""A rank reports the mode of recovery that it can follow, and why it is not a better one."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from gridagent.train.step.mode import RankFacts, choose_mode, why_rank_votes
-from gridagent.wire import Cadence, Protection
+from gridagent.train.step.mode import ModeChoice, choose_mode
+from gridagent.wire import Protection
 from gridagent.wire.protection import RecoveryMode, mode_of, mode_phrase
 
-CADENCES = [None, Cadence(5), Cadence(5, overlaps=True), Cadence(5, goes_back=True)]
-FACTS = [
-    RankFacts(why_votes=votes, has_snapshot=has_snapshot)
-    for votes, has_snapshot in itertools.product(("", "a standby"), (True, False))
-]
-RANKS = list(itertools.product(CADENCES, FACTS))
+
+@pytest.mark.parametrize("why_no_slots", ["", "no memory"])
+@pytest.mark.parametrize("has_snapshots", [False, True])
+def test_a_rank_that_cannot_wait_restarts_and_says_why(why_no_slots, has_snapshots) -> None:
+    choice = choose_mode(why_no_waiting="one rank", why_no_slots=why_no_slots, has_snapshots=has_snapshots)
+    assert choice == ModeChoice(RecoveryMode.RESTART, "one rank")
 
 
-def expected(ranks) -> RecoveryMode:
-    """The rule for a whole job, as one who knows all its ranks would apply it."""
-    if all(c and c.goes_back and f.has_snapshot and not f.why_votes for c, f in ranks):
-        return RecoveryMode.SNAPSHOT
-    return RecoveryMode.REPLICA
+@pytest.mark.parametrize(("why_no_slots", "has_snapshots"), [("", False), ("", True), ("no memory", True)])
+def test_a_rank_that_waits_goes_back_to_slots_or_snapshots(why_no_slots, has_snapshots) -> None:
+    choice = choose_mode(why_no_waiting="", why_no_slots=why_no_slots, has_snapshots=has_snapshots)
+    assert choice == ModeChoice(RecoveryMode.SNAPSHOT)
 
 
-def test_any_two_ranks_choose_the_mode_that_the_job_as_a_whole_allows() -> None:
-    seen = set()
-    for ranks in itertools.product(RANKS, repeat=2):
-        do_all_agree = not any(itertools.starmap(why_rank_votes, ranks))
-        choices = [choose_mode(c, f, do_all_agree=do_all_agree) for c, f in ranks]
-        assert {choice.mode for choice in choices} == {expected(ranks)}, ranks
-        assert all(choice.reason for choice in choices)
-        seen.add(choices[0].mode)
-    assert seen == {RecoveryMode.REPLICA, RecoveryMode.SNAPSHOT}
-
-
-@given(st.sampled_from(RANKS))
-def test_a_rank_without_attempts_restarts_and_says_why(rank) -> None:
-    cadence, facts = rank
-    choice = choose_mode(cadence, replace(facts, why_no_attempts="there is only one rank"), do_all_agree=True)
-    assert (choice.mode, choice.reason) == (RecoveryMode.RESTART, "there is only one rank")
-
-
-def test_the_reason_warns_that_a_sharded_state_has_no_replica() -> None:
-    assert "no replica" in choose_mode(None, RankFacts(is_sharded=True)).reason
-    assert "no replica" not in choose_mode(None, RankFacts()).reason
+def test_a_rank_with_nothing_to_go_back_to_restarts_and_says_why() -> None:
+    choice = choose_mode(why_no_waiting="", why_no_slots="no memory", has_snapshots=False)
+    assert choice == ModeChoice(RecoveryMode.RESTART, "it has no snapshots, and no slots: no memory")
 
 
 @pytest.mark.parametrize(
@@ -54,10 +30,10 @@ def test_the_reason_warns_that_a_sharded_state_has_no_replica() -> None:
     [
         (Protection(), "restart"),
         (Protection(sessionless=True), "restart"),
-        (Protection(attempts=True), "replica"),
-        (Protection(attempts=True, mode="replica_else_snapshot"), "replica"),
-        (Protection(attempts=True, goes_back=True), "snapshot"),
-        (Protection(attempts=True, goes_back=True, mode="of a later release"), "snapshot"),
+        (Protection(attempts=True), "snapshot"),
+        (Protection(attempts=True, mode="replica"), "snapshot"),
+        (Protection(attempts=True, mode="of a later release"), "snapshot"),
+        (Protection(attempts=True, mode="restart"), "restart"),
         (Protection(mode="quorum"), "quorum"),
     ],
 )
@@ -65,5 +41,7 @@ def test_the_mode_of_another_release_follows_from_its_flags(protection, name) ->
     assert mode_of(protection) is RecoveryMode(name)
 
 
-def test_each_mode_has_its_own_phrase() -> None:
-    assert len(set(map(mode_phrase, RecoveryMode))) == len(RecoveryMode)
+def test_each_mode_has_its_own_phrase_and_a_reason_follows_it() -> None:
+    assert len({mode_phrase(mode, "") for mode in RecoveryMode}) == len(RecoveryMode)
+    assert mode_phrase(RecoveryMode.RESTART, "") == "all ranks must restart"
+    assert mode_phrase(RecoveryMode.RESTART, "one rank") == "all ranks must restart (one rank)"
