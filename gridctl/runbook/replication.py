@@ -95,11 +95,11 @@ def steps(
 
 
 def lacks_buddies(job: Job) -> bool:
-    """Return whether the slots of a job on several nodes stay on those, since nobody has named buddies."""
+    """Return whether a job on several nodes has a rank whose slots stay on its node, for lack of a buddy."""
     orders = [rank.protection.replication for rank in job.ranks]
     if len({rank.node for rank in job.ranks}) < 2 or not job.attempts or job.replication:
         return False
-    return all(order and not order.buddy for order in orders)
+    return all(orders) and not all(order and order.buddy for order in orders)
 
 
 def _check_possible(job: Job, cadence: Cadence) -> None:

@@ -14,6 +14,13 @@ from gridctl.runbook.engine.outcome import understood
 PROVE_STEP, REFEREE_STEP = "prove", "referee"
 
 
+class _StoredProof(Proof, frozen=True):
+    """A reply, with what ranks added while a replica could stand in for them. The history still shows that."""
+
+    no_replica: str = ""
+    must_go_back: str = ""
+
+
 def run_proofs(plan: Plan, steps: Mapping[str, StepRun]) -> list[RankProof]:
     """Return a proof for each rank, once the step has ended."""
     if (step := steps.get(PROVE_STEP)) is None or step.state == "started":
@@ -30,7 +37,7 @@ def run_proofs(plan: Plan, steps: Mapping[str, StepRun]) -> list[RankProof]:
 
 def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ()) -> list[RankProof]:
     """Return a proof for each rank; one without a verdict if its spare has not answered."""
-    proofs, seconds, found = list(understood(replies, Proof)), list(understood(referee, Proof)), {}
+    proofs, seconds, found = list(understood(replies, _StoredProof)), list(understood(referee, Proof)), {}
     for move in plan.moves:
         if move.rank in found:  # the second spare
             continue
@@ -50,7 +57,7 @@ def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ())
             proof = replace(
                 proof, second_spare=plan.moves[-1].target.node, outvoted=_outvoted(plan, spare, second)
             )
-        found[move.rank] = _with_rungs(proof, own) if plan.traits.borrows else proof
+        found[move.rank] = _with_rungs(proof, own, plan) if plan.traits.borrows else proof
     return list(found.values())
 
 
@@ -69,9 +76,20 @@ def _outvoted(plan: Plan, first: Proof, second: Proof) -> str:
     return "rank" if agree and first.arithmetic and second.arithmetic else ""
 
 
-def _with_rungs(proof: RankProof, replies: Sequence[Proof]) -> RankProof:
+def _with_rungs(proof: RankProof, replies: Sequence[_StoredProof], plan: Plan) -> RankProof:
     if not proof.holds:
         return proof
     if why := next((reply.no_recovery for reply in replies if reply.no_recovery), ""):
         return replace(proof, rungs=["swap"], obstacle=f"a kill needs a restart: {why}")
-    return replace(proof, rungs=["swap", "standby", "snapshot"])
+    return _as_stored(replace(proof, rungs=["swap", "standby", "snapshot"]), replies, plan)
+
+
+def _as_stored(proof: RankProof, replies: Sequence[_StoredProof], plan: Plan) -> RankProof:
+    """Return a proof that has also tried a replica as it read then. Any other stays as it is."""
+    if why := next((reply.must_go_back for reply in replies if reply.must_go_back), ""):
+        return replace(proof, rungs=["swap", "snapshot"], obstacle=f"a kill goes back to a snapshot: {why}")
+    if why := next((reply.no_replica for reply in replies if reply.no_replica), ""):
+        return replace(proof, obstacle=f"recovery from a replica: {why}")
+    if any(call.args.get("donor") for step in plan.steps if step.name == PROVE_STEP for call in step.calls):
+        return replace(proof, rungs=["swap", "standby", "replica", "snapshot"])
+    return proof

@@ -21,6 +21,8 @@ from support.simulation.script import HOLD_S, Group, PeerFailed, Rank, Session
 
 _STATE_BYTES = 100_000_000
 _COSTS = wire.Costs(snapshot_s=0.005, copy_s=0.1)
+#: Snapshots that cost this much are rare, so that slots are newer.
+_COSTS_BESIDE_SLOTS = wire.Costs(snapshot_s=0.1, copy_s=0.1)
 _SNAPSHOTS_KEPT, _SLOTS_KEPT = 2, 3
 _CUTOVER_S = 0.3
 _LOOK_S = 0.05
@@ -136,7 +138,7 @@ class LiveSession(Session):
             level=LIVE,
             attempts=True,
             mode=RecoveryMode.SNAPSHOT.value,
-            costs=_COSTS,
+            costs=_COSTS_BESIDE_SLOTS if training.script.takes_slots else _COSTS,
             slot_steps=1 if training.script.takes_slots else None,
             resuming=self._protection.resuming and rank.rank >= 0,
         )

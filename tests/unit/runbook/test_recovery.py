@@ -151,7 +151,9 @@ def test_the_checks_of_a_recovery_require_the_other_ranks_to_be_stalled() -> Non
     assert CHECKS["all-training"](context(plan, nodes())) is None
     gone = nodes(n3={"ranks": [rank(2, state="lost")]})
     assert CHECKS["all-training"](context(plan, gone)).code == "rank-silent"  # type: ignore[union-attr]
-    assert CHECKS["reports-hold"](context(plan, nodes(), "preflight")) is None
+    assert "preflight" not in [step.name for step in plan.steps], "the donor's state is not used"
+    none_dead = nodes(n2={"ranks": [standing(1)]})
+    assert CHECKS["reports-hold"](context(plan_for(none_dead), none_dead, "preflight")) is None
 
 
 def test_the_outcome_of_a_recovery_is_inferred_from_its_ranks() -> None:

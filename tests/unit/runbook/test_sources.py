@@ -275,6 +275,7 @@ ALONE, SENT = Replication(SERIES, Cadence()), Replication(SERIES, Cadence(), "n2
         (training(ALONE, attempts=False), False),
         (training(None, ALONE), False),  # its ranks have not all met yet
         (training(SENT), False),
+        (training(SENT, ALONE), True),  # the order has reached only one rank
         (training(Replication(SERIES, Cadence(5))), False),
     ],
 )
