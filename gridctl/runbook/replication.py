@@ -123,6 +123,7 @@ def build(
     report: SessionReport,
     series: str,
     escrow: str,
+    unattested: Collection[str] = (),
 ) -> JobCommand:
     """Build the job command. `report` is any rank's; `series` is for a job without one.
 
@@ -133,7 +134,7 @@ def build(
     if not every and (cadence.disk_steps or cadence.remote_steps):
         raise Refused("bad-request", "disk and remote snapshots are copied from memory: --every cannot be 0")
     if not every:
-        return _stop(job, members, nodes, series)
+        return _stop(job, members, nodes, series, unattested)
     _check_possible(job, cadence)
     size_bytes = sum(report.state_bytes.values())
     kept_bytes = int(protection.snapshot_copies(job, cadence) * size_bytes)
@@ -188,7 +189,9 @@ def _with_key(settings: Replication, tenant: str, escrow: str, new_series: str) 
     return replace(settings, tenant=tenant, escrow=escrow, former_escrows=former)
 
 
-def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node], new_series: str) -> JobCommand:
+def _stop(
+    job: Job, members: list[Member], nodes: Mapping[str, Node], new_series: str, unattested: Collection[str]
+) -> JobCommand:
     if job.replication is None:
         raise Refused("not-now", f"snapshots are not enabled for {job.name}")
     series = job.replication.series
@@ -197,7 +200,7 @@ def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node], new_series
     return JobCommand(
         members=members,
         steps=[
-            *steps(job, members, nodes, Replication(new_series, Cadence())),
+            *steps(job, members, nodes, Replication(new_series, Cadence()), unattested),
             Step(name="free", text="free the snapshot memory on the nodes", calls=free),
         ],
         notes=[

@@ -77,8 +77,10 @@ async def plan_snapshots(inputs: Inputs, request: Request) -> Plan:
     begins = _begins_saving(request)
     report = await _saving_report(inputs, job, begins=begins, needs_tenant=begins)
     key = _public_key(inputs, job) if begins else ""
+    policy = inputs.fleet.policy
+    unattested = {name for name, node in inputs.nodes.items() if attestation.is_barred(node, policy)}
     command = _keep_off(inputs, request, job, SNAPSHOTS) or replication.build(
-        job, request.cadence, inputs.nodes, report, inputs.fleet.state.new_id(size_bytes=8), key
+        job, request.cadence, inputs.nodes, report, inputs.fleet.state.new_id(size_bytes=8), key, unattested
     )
     return _as_plan(inputs, request, _attested(inputs, request, job, command))
 

@@ -44,6 +44,12 @@ def shrink(it: Drill, rank: int) -> None:
     it.do(runbook="recover-rank", shrink=True)
 
 
+def last_computed(step: list[dict]) -> list[dict]:
+    """Return what counts of a step that the job may have gone back over."""
+    last = max(used["generation"] for used in step)
+    return [used for used in step if used["generation"] == last]
+
+
 def check_exact(it: Drill) -> list[int]:
     """Train into the next epoch and check all steps so far. Return the sizes that the job went through."""
     steps: list[list[dict]] = [[] for _ in range(it.hold(EPOCH_STEPS + 1))]
@@ -51,6 +57,7 @@ def check_exact(it: Drill) -> list[int]:
         for used in map(json.loads, path.read_text().splitlines()):
             steps[used["step"]].append(used)
     it.release()
+    steps = list(map(last_computed, steps))
     streams = [random.Random(100 + rank) for rank in range(it.job.world)]
     for step in steps:
         assert max(used["error"] for used in step) < 1e-14, step

@@ -50,6 +50,7 @@ def train(batch: torch.Tensor) -> None:
         ids += share.tolist()
         draws.append(random.random())
     used = {"step": session.step, "ids": ids, "draws": draws, "error": gradient_error()}
+    used["generation"] = session.generation
     optimizer.step()
     optimizer.zero_grad()
     if session.is_owner:

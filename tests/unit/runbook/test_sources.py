@@ -303,6 +303,14 @@ def test_when_snapshots_stop_slots_go_on_in_a_new_series_with_their_buddies() ->
     assert {(order.series, order.cadence) for order in orders} == {("feed" * 4, Cadence())}
     assert [order.buddy for order in orders] == ["n2", "n3", "n1"]
     assert (list(calls)[-1], calls["free"]) == ("free", [{"series": SERIES}] * 3)
+
+
+def test_when_snapshots_stop_no_slot_goes_to_a_node_without_attestation() -> None:
+    nodes = training(Replication(SERIES, Cadence(5), "n2"))
+    (job,) = jobs(nodes.values())
+    steps = replication.build(job, Cadence(), nodes, report(0), "feed" * 4, "", {"n2"}).steps
+    (orders,) = (step.calls for step in steps if step.name == "replicate")
+    assert {call.args.get("buddy") for call in orders} == {"n1", "n3"}
     with pytest.raises(Refused, match="snapshots are not enabled"):
         snapshot_command(training(ALONE), Cadence())
 
