@@ -19,7 +19,7 @@ from typing import Any
 
 from gridagent import wire
 from gridagent.common.backoff import backoff_s
-from gridagent.common.local import command_progress, framing
+from gridagent.common.local import command_progress, framing, last_steps
 from gridagent.common.log_level import trace_log
 from gridagent.errors import GridagentError
 from gridagent.inject.monitor import phases
@@ -30,6 +30,9 @@ from gridagent.wire.session import DESCRIPTOR
 
 _log = logging.getLogger("gridagent.train")
 _FLUSH_S, _IDLE_S = 0.25, 5.0
+#: Each flush takes the agent and the controller some milliseconds. So it is rarer once no command has come
+#: for a while, provided that the agent would find the unsent steps of a killed process.
+_CALM_FLUSH_S, _CALM_AFTER_S = 1.0, 10.0
 #: A stopped agent blocks a sender for at most this long, and only once.
 _SEND_S = 1.0
 _PENDING_STEPS_MAX = 100_000
@@ -61,6 +64,9 @@ class Link:
         self._steps: deque[tuple[int, wire.StepEntry]] = deque(
             maxlen=_PENDING_STEPS_MAX if own_uid() is None else STEPS_MAX
         )
+        self._last_steps: last_steps.Writer | None = None  #: of the present connection
+        self._last_steps_id: int | None = None  #: of the request for it
+        self._calm_from_s = 0.0
         self._commands: list[threading.Thread] = []
         self._progress: dict[int, command_progress.CommandProgress] = {}  #: of the running commands, by id
         self.connected = threading.Event()
@@ -73,7 +79,10 @@ class Link:
     def step(self, job: str, rank: int, epoch: int, entry: wire.StepEntry) -> None:
         """Queue a step that finished in generation `epoch` for the next flush."""
         self._job_and_rank = (job, rank)
-        self._steps.append((epoch, entry))
+        report = epoch, entry
+        if (writer := self._last_steps) is not None:  # first: the agent looks there for the last one sent
+            writer.add(report)
+        self._steps.append(report)
 
     def send(self, message: wire.Message) -> bool:
         """Send one message. Return False if the agent is not connected."""
@@ -93,10 +102,8 @@ class Link:
         """Send a request to the agent and return its answer. Raises `LinkError`."""
         event: threading.Event = threading.Event()
         answers: list[wire.Answer] = []
-        with self._send_lock:
-            self._next_id += 1
-            number = self._next_id
-            self._pending_requests[number] = (event, answers)
+        number = self._new_id()
+        self._pending_requests[number] = (event, answers)
         try:
             if not self.send(wire.Ask(id=number, kind=kind, args=args)):
                 raise LinkError(f"this node's agent is not running; {kind} is not possible")
@@ -107,6 +114,11 @@ class Link:
         if not answers[0].ok:
             raise LinkError(answers[0].error)
         return answers[0].value
+
+    def _new_id(self) -> int:
+        with self._send_lock:
+            self._next_id += 1
+            return self._next_id
 
     def flush(self) -> None:
         """Send the queued steps."""
@@ -163,6 +175,7 @@ class Link:
 
     def _serve(self, sock: socket.socket) -> None:
         self.connections += 1
+        self._calm_from_s = time.monotonic() + _CALM_AFTER_S
         self.connected.set()
         try:
             self._read(sock)
@@ -170,6 +183,7 @@ class Link:
             self.connected.clear()
             with self._send_lock:
                 self._sock = None
+            self._last_steps = self._last_steps_id = None
             self._fail_pending_requests()
 
     def _fail_pending_requests(self) -> None:
@@ -182,11 +196,15 @@ class Link:
         unframer = framing.Unframer(at_agent=False)
         incoming = select.poll()
         incoming.register(sock, select.POLLIN)
-        flushed_s = reported_s = time.monotonic()
+        reported_s = time.monotonic()
         files: deque[FileIO] = deque()  # each arrives with the first byte of its answer
         while not self.is_closed:
+            # A node's ranks flush at the same moments, so that the agent stores their steps together.
+            period_s = self._period_s()
+            now_s = time.monotonic()
+            due_s = now_s + period_s - now_s % period_s
             try:
-                if incoming.poll(1e3 * (_FLUSH_S if self._has_steps or self._is_executing() else _IDLE_S)):
+                if incoming.poll(1e3 * (due_s - now_s)):
                     data, descriptors, _, _ = socket.recv_fds(sock, 1 << 16, 1)
                     if not data:
                         return
@@ -199,12 +217,26 @@ class Link:
                 if not self.is_closed:
                     _log.warning("lost the connection to the agent: %s", error)
                 return
-            if self._steps and time.monotonic() - flushed_s >= _FLUSH_S:
-                flushed_s = time.monotonic()
+            if self._steps and time.monotonic() >= due_s:
+                self._ask_for_last_steps()
                 self.flush()
             if time.monotonic() - reported_s >= wire.REPORT_S:
                 reported_s = time.monotonic()
                 self._report_progress()
+
+    def _period_s(self) -> float:
+        """Return the time between two wake-ups of the thread."""
+        if self._is_executing():
+            self._calm_from_s = time.monotonic() + _CALM_AFTER_S
+            return _FLUSH_S
+        if not self._has_steps:
+            return _IDLE_S
+        return _CALM_FLUSH_S if self._last_steps and time.monotonic() > self._calm_from_s else _FLUSH_S
+
+    def _ask_for_last_steps(self) -> None:
+        if self._last_steps_id is None:
+            self._last_steps_id = self._new_id()
+            self.send(wire.Ask(id=self._last_steps_id, kind=last_steps.ASK, args={}))
 
     def _is_executing(self) -> bool:
         return any(thread.is_alive() for thread in self._commands)
@@ -220,10 +252,14 @@ class Link:
             if waiting is not None:
                 waiting[1].append(message)
                 waiting[0].set()
+            elif message.id == self._last_steps_id and isinstance(message.value, FileIO):
+                with message.value as file, contextlib.suppress(OSError, ValueError):
+                    self._last_steps = last_steps.Writer(file)
             elif message.id == 0 and message.error != self._refusal:
                 self._refusal = message.error
                 _log.warning("the agent has refused this process: %s", message.error)
         elif isinstance(message, wire.Command):
+            self._calm_from_s = time.monotonic() + _CALM_AFTER_S
             thread = threading.Thread(
                 target=self._execute, args=(message,), name=f"gridagent-{message.kind}", daemon=True
             )

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from gridagent.common.clock import SYSTEM_CLOCK
+from gridagent.common.local import last_steps
 from gridagent.common.local.framing import FRAME_BYTES_MAX, Unframer, WireError, frame
 from gridagent.common.local.names import SESSION_ID, job_name_error
 from gridagent.common.notice import print_notice
@@ -318,7 +319,19 @@ class Sessions(SessionTable):
         finally:
             if session and session.writer is writer:
                 session.writer, session.lost_since_s = None, self.clock.monotonic_s()
+                self._take_unsent_steps(session)
                 self._follow(session)
+
+    def _take_unsent_steps(self, session: Session) -> None:
+        """Record the last steps of a rank whose connection has ended, before anybody hears of that."""
+        with contextlib.suppress(WireError, OSError):
+            unsent = session.unsent_steps() if session.role == "rank" and not session.ended else []
+            for message in unsent:
+                self._handle_message(session, _checked(message, session.guest))
+            if unsent:
+                session.expect_again(unsent)
+                self._spool.flush_now()
+        session.close_last_steps()
 
     async def _answer_open(self, account: Account, owner: Owner, ask: Ask) -> Answer:
         async with _turn(self.clock, account):
@@ -405,6 +418,7 @@ class Sessions(SessionTable):
             session.apply_hello(hello)
         if session.writer and session.writer is not writer:
             session.writer.close()
+            session.close_last_steps()
         session.writer = writer
         if hello.runner and before and hello.runner.state == before.state:  # it says hello every few seconds
             return session
@@ -453,11 +467,11 @@ class Sessions(SessionTable):
         moved = (session.job, session.rank) != (message.job, message.rank)
         session.job, session.rank = message.job, message.rank
         session.epoch = max(session.epoch, message.epoch)  # an older generation's steps may follow a hello
-        session.advance(message.entries)
+        entries = session.advance(message.entries)
         session.split = message.split
         if moved:
             self._register_launch(session)
-        for entry in message.entries:
+        for entry in entries:
             values = progress_record(message, entry, session.world_size)
             self._spool.append("progress", values, entry.t_unix_s)
 
@@ -492,6 +506,7 @@ class Sessions(SessionTable):
 
     def _end(self, session: Session, state: str, reason: str) -> None:
         session.state = state
+        session.close_last_steps()
         event = {"event": state, "reason": reason, "step": session.step, "digests": session.digests}
         self._spool.append("session", {**_session_fields(session), **event})
         try:
@@ -524,7 +539,11 @@ class Sessions(SessionTable):
 
     async def _answer(self, session: Session, ask: Ask) -> None:
         try:
-            answer = Answer(id=ask.id, ok=True, value=await self._on_request(session, ask))
+            is_own = ask.kind == last_steps.ASK
+            if is_own and not session.connected:
+                return
+            value = session.share_last_steps() if is_own else await self._on_request(session, ask)
+            answer = Answer(id=ask.id, ok=True, value=value)
             if isinstance(answer.value, FileIO):
                 with answer.value as file:
                     if session.writer:

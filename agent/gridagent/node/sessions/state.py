@@ -1,16 +1,20 @@
 """What the agent knows about its node's ranks, spares and runners, and how its status shows them."""
 
 import asyncio
+import itertools
 import math
+import os
 import statistics
 from collections import deque
 from collections.abc import Callable, Mapping
+from io import FileIO
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
 from gridagent.common.clock import SYSTEM_CLOCK
+from gridagent.common.local import last_steps
 from gridagent.errors import SessionLost
 from gridagent.job.ports import Clock
 from gridagent.node.exits.process import lineage
@@ -49,6 +53,9 @@ class Session:
         self.digests: dict[str, str] = {}
         self.state = "parked"
         self.stopped_unix_s = 0.0
+        self._last_steps: FileIO | None = None  #: of the present connection
+        self._newest: tuple[int, float] | None = None  #: the step and the time of the last recorded step
+        self._read_ahead: set[tuple[int, float]] = set()  #: likewise, of those that may yet be sent
         self.apply_hello(hello)
 
     def apply_hello(self, hello: Hello) -> None:
@@ -71,13 +78,41 @@ class Session:
     def ended(self) -> bool:
         return self.state in ("finished", "lost")
 
-    def advance(self, entries: list[StepEntry]) -> None:
-        """Record finished steps."""
+    def share_last_steps(self) -> FileIO:
+        """Return new memory for the process's last step reports. Raises `OSError`."""
+        self.close_last_steps()
+        self._last_steps = last_steps.create()
+        return FileIO(os.dup(self._last_steps.fileno()), "r+")
+
+    def close_last_steps(self) -> None:
+        if self._last_steps is not None:
+            self._last_steps.close()
+            self._last_steps = None
+
+    def unsent_steps(self) -> list[Progress]:
+        """Return what the process has reported after its last message. Raises `OSError`."""
+        reports = last_steps.read(self._last_steps) if self._last_steps else []
+        marks = [_mark(entry) for _, entry in reports]
+        unsent = reports[marks.index(self._newest) + 1 :] if self._newest in marks else reports
+        return [
+            Progress(self.job, self.rank, epoch, [entry for _, entry in same], self.split)
+            for epoch, same in itertools.groupby(unsent, key=lambda report: report[0])
+        ]
+
+    def expect_again(self, messages: list[Progress]) -> None:
+        """Have `advance` pass over these steps, which a process that lives sends once it has reconnected."""
+        self._read_ahead = {_mark(entry) for message in messages for entry in message.entries}
+
+    def advance(self, entries: list[StepEntry]) -> list[StepEntry]:
+        """Record finished steps, and return those that are new."""
+        entries = [entry for entry in entries if _mark(entry) not in self._read_ahead]
         for entry in entries:
+            self._newest = _mark(entry)
             self.steps_s.append(entry.step_s)
             self.startup_s = entry.startup_s or self.startup_s
             self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
             self.loss = entry.loss if entry.loss is not None else self.loss
+        return entries
 
     def as_rank(self) -> RankStatus:
         """Return the session as an entry of `NodeStatus.ranks`."""
@@ -231,6 +266,11 @@ def progress_record(message: Progress, entry: StepEntry, world_size: int) -> dic
     if entry.startup_s:
         values["startup_s"] = entry.startup_s
     return values
+
+
+def _mark(entry: StepEntry) -> tuple[int, float]:
+    """Tell a step from all others, also from its own repeat."""
+    return entry.step, entry.t_unix_s
 
 
 def _container(roots: list[str]) -> str:
