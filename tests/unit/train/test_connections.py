@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -22,20 +23,34 @@ def test_the_watch_wakes_for_an_end_and_not_for_data() -> None:
     pairs = [socket.socketpair() for _ in range(40)]
     table, watch = table_of([own for own, _ in pairs]), sockets.EndWatch()
     pairs[3][1].send(b"data")
-    assert not watch.wait(table, 0.01)
+    assert not watch.wait(table, 0.01, 0.01)
     pairs[37][1].close()
-    assert watch.wait(table, 600)
-    assert not watch.wait(table_of([own for own, _ in pairs[:30]]), 0.01)
+    assert watch.wait(table, 600, 600)
+    assert not watch.wait(table_of([own for own, _ in pairs[:30]]), 0.01, 0.01)
+    watch.close()
     for pair in pairs:
         for end in pair:
             end.close()
+
+
+def test_a_long_wait_ends_when_the_watch_is_woken_and_so_lets_go_of_the_connections() -> None:
+    own, peer = socket.socketpair()
+    with closing(sockets.EndWatch()) as watch, ThreadPoolExecutor(1) as pool, own, peer:
+        table = table_of([own])
+        watch.wake()
+        assert not watch.wait(table, 600, 600)
+        waiting = pool.submit(watch.wait, table, 600, 600)
+        watch.wake()
+        assert not waiting.result(60)
+        assert not watch.wait({}, 0, 600)  # connections may appear without a wake-up
 
 
 def test_the_watch_finds_a_socket_whose_descriptor_was_reused() -> None:
     pairs = [socket.socketpair() for _ in range(40)]
     table, watch = table_of([own for own, _ in pairs]), sockets.EndWatch()
     os.dup2(pairs[0][0].fileno(), pairs[37][0].fileno())
-    assert any(watch.wait(table, 0) for _ in pairs)
+    assert any(watch.wait(table, 0, 0) for _ in pairs)
+    watch.close()
     for pair in pairs:
         for end in pair:
             end.close()

@@ -43,6 +43,8 @@ from gridagent.train.common.costs import GUARD_TIME
 
 #: Polling interval for waits that have not ended.
 _POLL_S = 0.05
+#: While all connections are open, the watch is woken by what concerns it. A wake-up costs 0.2 ms.
+_CALM_S = 1.0
 #: gloo never reads a connection to its end if the next message is for a work that has failed.
 _UNREAD_S = 1.0
 #: Connections checked per poll. A rank that notices a death closes all of its own, so the news spreads.
@@ -90,7 +92,8 @@ class FailureHandler:
         self._peers = peers  #: the connections to all other ranks
         self._drop = drop  #: takes the inner groups and pending works out of all groups, and returns them
         self._lock = threading.Lock()
-        self._works: weakref.WeakSet[TolerantWork] = weakref.WeakSet()
+        self.works: set[weakref.ref[TolerantWork]] = set()  #: a `WeakSet` would run Python for each
+        self._ends = sockets.EndWatch()
         self._dropping: threading.Thread | None = None
         self._dropped: sockets.Sockets = {}
         self._aborted = threading.Event()
@@ -160,9 +163,8 @@ class FailureHandler:
 
     def future(self, inner: Any, method: str, args: tuple[Any, ...], thread: int) -> Any:
         """Return a future with the value of `inner`, or with the first argument once anything has failed."""
-        tensors = tensors_in(args) if _has_accelerator() else ()
-        devices: Any = list({tensor.device for tensor in tensors if not tensor.is_cpu})
-        result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+        devices = {one.device for one in tensors_in(args) if not one.is_cpu} if _has_accelerator() else ()
+        result: Any = torch._C.Future(list(devices))  # as gloo's own; its subclass takes far longer to make
 
         def failed(_why: str) -> None:
             self._mark_placeholder(thread)
@@ -175,7 +177,7 @@ class FailureHandler:
                 value = done.value()
             except Exception as error:
                 if self.is_wrong_call(error):
-                    result.set_exception(error)
+                    torch.futures.Future.set_exception(result, error)
                     return
                 self.fail(f"{method}: {error}")
                 failed(self.failure)
@@ -194,19 +196,20 @@ class FailureHandler:
 
     def _watch(self) -> None:
         """Detect a peer's death that gloo does not report."""
-        before: set[object] = set()
         since_s: dict[object, float] = {}
-        watch = sockets.EndWatch()
         while True:
-            has_ended = watch.wait(self._peers(), _POLL_S)
+            has_ended = self._ends.wait(self._peers(), _POLL_S, _CALM_S)
             now_s, pending = time.monotonic(), self._waits.pending()
-            lasting, before = before & pending, pending
             is_queued = bool(self.guarded)  # asking the device could hang
-            disconnected = has_ended and (lasting or is_queued) and self._disconnected()
-            since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
+            disconnected = has_ended and (pending or is_queued) and self._disconnected()
+            since_s = {key: since_s.get(key, now_s) for key in pending if disconnected}
             late = any(now_s - since_s[key] > self.grace_s for key in since_s.keys() & self._waits.pending())
             if late or (is_queued and disconnected):
                 self.fail(_LOST_IN_COLLECTIVE)
+
+    def follow_peers(self) -> None:
+        """Call it once the groups have changed: the watch keeps the connections open that it waits on."""
+        self._ends.wake()
 
     def is_step_aborted(self) -> bool:
         """Return whether the step is aborted before its vote. Polls the peers' connections."""
@@ -223,14 +226,18 @@ class FailureHandler:
         if isinstance(work, DeviceWork):
             self.unguarded.prune()
             self.guarded.add(work)
-        with self._lock:
-            self._works.add(guarded)
         return guarded
 
     def is_failure(self, method: str, error: Exception) -> bool:
         """Return whether an error of the call itself means that a peer is gone. Wrong arguments do not."""
         lost = bool(self.failure) or isinstance(error, dist.DistError) or method in _FAIL_IN_CALL
         return lost and not self.is_wrong_call(error)
+
+    def fail_in_call(self, method: str, error: Exception) -> bool:
+        """Record an error of the call itself and return True, if it means that a peer is gone."""
+        if is_failure := self.is_failure(method, error):
+            self.fail(f"{method}: {error}")
+        return is_failure
 
     def is_wrong_call(self, error: Exception) -> bool:
         """Return whether the caller's arguments caused a collective's error, which a retry would not cure."""
@@ -248,8 +255,8 @@ class FailureHandler:
             self.failure = why
             dropped = self._drop()
             self._dropped, self._aborted = sockets.for_groups(dropped), threading.Event()
-            for work in list(self._works):
-                dropped.append(work.detach())
+            self.follow_peers()
+            dropped += [work.detach() for ref in self.works.copy() if (work := ref()) is not None]
             # Destroying a group waits for its works, and this may be running in a work's callback.
             self._dropping = threading.Thread(
                 target=_destroy_groups,
@@ -310,6 +317,7 @@ class FailureHandler:
         with self._lock:
             self.failure, self._dropping = "", None
             self.got_placeholder = self.buckets_got_placeholder = self.left_early = False
+        self.follow_peers()
 
 
 @untraced
@@ -323,6 +331,7 @@ class TolerantWork(dist.Work):
         self._method = method
         self._args = args
         self._thread = threading.get_ident()
+        failures.works.add(weakref.ref(self, failures.works.discard))
 
     def detach(self) -> Any:
         """Detach and return the inner work. From now on this one counts as finished and failed."""
@@ -379,9 +388,10 @@ class TolerantWork(dist.Work):
         if isinstance(work, DeviceWork):  # complete since it was queued
             return work.get_future()
         inner = work.get_future()
-        began_s = GUARD_TIME.now_s()
+        began_s = GUARD_TIME.is_on and GUARD_TIME.now_s()
         future = self._failures.future(inner, self._method, self._args, self._thread)
-        GUARD_TIME.count_since(began_s)
+        if began_s:
+            GUARD_TIME.count_since(began_s)
         return future
 
 

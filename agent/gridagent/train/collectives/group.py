@@ -34,7 +34,7 @@ from torch.distributed import distributed_c10d as c10d
 from gridagent.errors import GridagentError
 from gridagent.train.collectives import message_sizes, nccl, own_connections, sockets
 from gridagent.train.collectives.device_work import Completion, DeviceWork
-from gridagent.train.collectives.failures import FailureHandler, StepAborted, tensors_in
+from gridagent.train.collectives.failures import FailureHandler, StepAborted, TolerantWork, tensors_in
 from gridagent.train.collectives.inner import (
     GlooOnDemand,
     default_cuda_backend,
@@ -82,8 +82,11 @@ COLLECTIVES = (
 )
 
 _ERROR_POLL_S = 0.25
+_TRAINING = ProcessPhase.TRAINING
 _FINISH_IN_WAIT = frozenset(name for name in COLLECTIVES if "reduce_scatter" in name)
 _OF_SOME_MEMBERS = frozenset(("send", "recv", "recv_anysource", "_end_coalescing"))
+#: What DDP and the trainers call in every step. Each returns work that needs no other wrapper on the host.
+_OF_EVERY_STEP = ("allreduce", "allgather", "broadcast")
 
 #: The members of `ProcessGroup` that are not collectives: implemented here or by the base class.
 _NOT_COLLECTIVES = frozenset(  # a list of forty quoted words reads worse
@@ -190,6 +193,7 @@ class ForwardingGroup(ProcessGroup):
         self.used_nccl = False  #: it has carried a tensor of the device
         self._batch: Any = None  #: the inner group between `_start_coalescing` and `_end_coalescing`
         self._records: list[Callable[[], object]] = []  #: of the batch's results
+        self.sites: dict[tuple[Any, ...], Any] = {}  #: see `startup.site_of`
         self._my_rank = rank
         self._name = name
         self._desc = "undefined"
@@ -270,9 +274,8 @@ class ForwardingGroup(ProcessGroup):
         try:
             work = self._start_for_script(method, args, kwargs)
         except Exception as error:
-            if not failures.is_failure(method, error):
+            if not failures.fail_in_call(method, error):
                 raise
-            failures.fail(f"{method}: {error}")
             return failures.finished(method, args)
         guarded = work if work is None else failures.guard(work, method, args)
         self._remember(method, work if isinstance(work, DeviceWork) else guarded)
@@ -534,6 +537,50 @@ def _forwarder(method: str) -> Callable[..., Any]:
     return chosen
 
 
+def _thin_forwarder(method: str) -> Callable[..., Any]:
+    """Like `_forwarder`, with a short way for a healthy step on the host that nothing records.
+
+    A step runs this code with cold caches, where each Python function takes about 10 microseconds.
+    """
+    general = _forwarder(method)
+    is_one_way = method == "broadcast"  # a spare needs the first result of each
+
+    def call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
+        registry = self.registry
+        failures = registry.failures
+        if (
+            failures is None
+            or not failures.armed
+            or failures.failure
+            or (failures.between and failures.between.recording)
+            or self.has_nccl
+            or registry.gate_closed
+            or registry.tape
+            or registry.fake_group_factory is not None
+            or registry.recording.phase is not _TRAINING
+            or (is_one_way and not registry.recording.is_settled(self, method))
+        ):
+            return general(self, *args, **kwargs)
+        registry.calls += 1
+        registry.methods.add(method)
+        try:
+            work = getattr(self.inner, method)(*args, **kwargs)
+        except Exception as error:
+            if not failures.fail_in_call(method, error):
+                raise
+            return failures.finished(method, args)
+        if work is None:
+            return None
+        began_s = GUARD_TIME.is_on and GUARD_TIME.now_s()
+        guarded = self._remember(method, TolerantWork(failures, work, method, args))
+        if began_s:
+            GUARD_TIME.count_since(began_s)
+        return guarded
+
+    call.__name__ = method
+    return call
+
+
 def _passer(method: str) -> Callable[..., Any]:
     def call(self: ForwardingGroup, *args: Any, **kwargs: Any) -> Any:
         return self.pass_on(method, args, kwargs)
@@ -566,7 +613,7 @@ def _add_other_members() -> None:
 
 
 for _method in COLLECTIVES:
-    setattr(ForwardingGroup, _method, _forwarder(_method))
+    setattr(ForwardingGroup, _method, (_thin_forwarder if _method in _OF_EVERY_STEP else _forwarder)(_method))
 _add_other_members()
 untraced(ForwardingGroup)
 
@@ -665,10 +712,16 @@ class GroupRegistry:
             group.inner = group.build(store, group.timeout, is_first=True)
         self._groups[group.key] = weakref.ref(group)
         self.created += 1
+        self._note_new_peers()
 
     def forget(self, group: ForwardingGroup) -> None:
         if self._groups.pop(group.key, None) is not None:
             self.created += 1
+            self._note_new_peers()
+
+    def _note_new_peers(self) -> None:
+        if self.failures is not None:
+            self.failures.follow_peers()
 
     def groups(self) -> list[ForwardingGroup]:
         """Return the live groups in creation order."""

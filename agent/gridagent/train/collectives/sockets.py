@@ -21,8 +21,9 @@ from gridagent.common.local.agent_link import LIVENESS_SOCKETS
 #: Inode -> descriptor.
 Sockets = dict[int, int]
 
-#: How many sockets `EndWatch` looks at one by one after each wait.
-_CHECKED_PER_WAIT = 8
+#: How many sockets `EndWatch` looks at one by one before each wait.
+_CHECKED_PER_WAIT = 32
+_WAKE_UPS_MAX = 4096
 
 _sockets_by_group: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
 
@@ -71,27 +72,48 @@ class EndWatch:
     """Waits for the end of any of a group's connections, in one system call, and so without the GIL."""
 
     def __init__(self) -> None:
+        self._woken, self._waking = socket.socketpair()
+        self._waking.setblocking(False)
         self._follow({})
+
+    def wake(self) -> None:
+        """End the present or the next long wait. May be called from any thread."""
+        with suppress(OSError):  # there are many wake-ups to be read already
+            self._waking.send(b"!")
+
+    def close(self) -> None:
+        self._woken.close()
+        self._waking.close()
 
     def _follow(self, sockets: Sockets) -> None:
         self._sockets = sockets
         self._turns = cycle(sockets.items())
         self._has_ended = False
         self._poll = select.poll()
+        self._poll.register(self._woken, select.POLLIN)
         for descriptor in sockets.values():
             self._poll.register(descriptor, select.POLLRDHUP)
 
-    def wait(self, sockets: Sockets, timeout_s: float) -> bool:
-        """Return whether one has ended. Only the call that finds this out returns before the timeout."""
+    def wait(self, sockets: Sockets, timeout_s: float, calm_s: float) -> bool:
+        """Return whether one has ended. The call that finds this out returns at once.
+
+        While there are connections and all are open, it waits for `calm_s`, or until `wake`.
+        """
         if sockets is not self._sockets:
             self._follow(sockets)
-        if self._has_ended:
+        if self._has_ended or not sockets:
             time.sleep(timeout_s)
-        elif self._poll.poll(timeout_s * 1000):
+            return self._has_ended
+        # Between two calls gloo may have closed one, whose descriptor is another file's by now.
+        few = dict(islice(self._turns, min(len(sockets), _CHECKED_PER_WAIT)))
+        if still_open(few) != few:
             self._has_ended = True
-        else:  # between two calls gloo may have closed one, whose descriptor is another file's by now
-            few = dict(islice(self._turns, _CHECKED_PER_WAIT))
-            self._has_ended = still_open(few) != few
+            return True
+        for descriptor, _ in self._poll.poll(calm_s * 1000):
+            if descriptor == self._woken.fileno():
+                self._woken.recv(_WAKE_UPS_MAX)
+            else:
+                self._has_ended = True
         return self._has_ended
 
 

@@ -33,6 +33,7 @@ _CALL_BYTES_MAX = 16 << 20
 #: Larger floating-point tensors are weights or activations, which a restore or the next step replaces.
 _FLOAT_BYTES_MAX = 64 << 10
 _CALLS_PER_SITE_MAX = 1024
+_SITES_KEPT_MAX = 256
 _OVERHEAD_BYTES = 64
 _OUTCOMES = "outcomes"
 
@@ -170,6 +171,11 @@ class StartupRecording:
         """Return whether `record_tensors` needs to see a collective of this kind now."""
         return self.enabled and (self.phase is not ProcessPhase.TRAINING or method.startswith(_ONE_WAY))
 
+    def is_settled(self, group: Any, method: str) -> bool:
+        """In training: return whether the collective that is being called adds nothing to the record."""
+        site = site_of(group, method)
+        return site is None or bool(self._results.get(site.key))
+
     def record_tensors(self, group: Any, method: str, args: tuple[Any, ...]) -> Callable[[], object] | None:
         """Return what to call once a live collective has completed; None if it is not recorded."""
         if not self.may_record(method):
@@ -216,7 +222,29 @@ class StartupRecording:
 
 
 def site_of(group: Any, method: str) -> Site | None:
-    """Return the site of the collective that is being called; None for one that is not recorded."""
+    """Return the site of the collective that is being called; None for one that is not recorded.
+
+    Lightning broadcasts in every step, and naming a site takes hundreds of calls. So the group keeps them.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_filename.startswith(_GRIDAGENT_DIR):
+        frame = frame.f_back
+    if frame is None or frame.f_code.co_filename.startswith(_NOT_RECORDED):
+        return None
+    codes, place = [], [method, group.registry.recording.run]
+    while frame is not None:
+        codes.append(code := frame.f_code)
+        place += id(code), frame.f_lasti  # a code object's own hash is computed anew each time
+        frame = frame.f_back
+    if (known := group.sites.get(key := tuple(place))) is None:
+        if len(group.sites) >= _SITES_KEPT_MAX:
+            group.sites.clear()
+        known = group.sites[key] = _named_site(group, method), codes  # kept, so that no id is used again
+    site: Site | None = known[0]
+    return site
+
+
+def _named_site(group: Any, method: str) -> Site | None:
     frames = _callers()
     caller = next(frames, None)
     # An object collective is recorded as a whole, not by its tensors.

@@ -143,7 +143,10 @@ class _Adapter:
             self._run.batch_ended(args[0])
         # `setup` may build parts of the model, as the script's own start-up code does.
         if hook == "setup" or not is_warming():
-            with observing(trainer.lightning_module) if hook in _START_HOOKS else contextlib.nullcontext():
+            if hook not in _START_HOOKS:
+                call(trainer, hook, *args, **kwargs)
+                return
+            with observing(trainer.lightning_module):
                 call(trainer, hook, *args, **kwargs)
         elif is_shadowing() and self._run is not None:
             with self._run.only_callbacks(reporting=False), self._run.guarding_proof():
