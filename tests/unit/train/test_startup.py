@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import torch
 
+from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.collectives.startup import ProcessPhase
@@ -86,3 +87,32 @@ def test_a_fake_all_to_all_delivers_the_counts_that_it_has_announced(seed: int) 
         destinations, torch.arange(3).repeat_interleave(counts), coming.tolist(), counts.tolist()
     )
     assert destinations.tolist() == [rank] * (3 * int(counts[rank]))
+
+
+def in_a_step(group: ForwardingGroup) -> FailureHandler:
+    """Let the group's collectives be those of an attempt in training, which have a shorter way."""
+    failures = group.registry.tolerate_failures()
+    group.registry.recording.phase, failures.armed = ProcessPhase.TRAINING, True
+    return failures
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_within_attempts_the_first_result_of_each_site_is_recorded(seed: int) -> None:
+    draw = random.Random(seed)
+    calls = [draw.randrange(4) for _ in range(5)]
+    in_a_step(live := group_of(None))
+    wanted = run(live, calls)
+    spare = group_of(live.registry.recording.dump())
+    spare.registry.recording.phase = ProcessPhase.TRAINING
+    assert run(spare, calls) == [results[:1] * len(results) for results in wanted]
+    assert live.registry.calls == sum(calls)
+
+
+def test_a_failure_takes_back_the_work_of_an_attempt_and_aborts_the_script() -> None:
+    failures = in_a_step(group := group_of(None))
+    work = group.allreduce([torch.ones(1)])
+    failures.fail("a peer is gone")
+    assert work.detach() is None  # it would keep the group's sockets open
+    for call in (work.wait, lambda: group.allreduce([torch.ones(1)])):
+        with pytest.raises(StepAborted):
+            call()

@@ -175,7 +175,8 @@ def start_reporting() -> None:
 
     if "GRIDAGENT_HOOK" not in os.environ:
         return
-    ending = threading.Event()
+    ending = threading.Lock()  # released at the end. Waiting for an `Event` would run Python each time
+    ending.acquire()
     pid = os.getpid()
     is_runners_child = "GRIDAGENT_RUNNER_SOCKET" in os.environ  # a spare of the pool starts its runner later
 
@@ -183,7 +184,7 @@ def start_reporting() -> None:
         was_heard = False
         pause_s = _REPORT_S
         due_s = 0.0
-        while not ending.wait(pause_s):
+        while not ending.acquire(timeout=pause_s):
             pause_s = _REPORT_S
             with contextlib.suppress(Exception):
                 pause_s = phases.sample()
@@ -200,7 +201,7 @@ def start_reporting() -> None:
 
     def stop() -> None:  # a thread that is inside torch as Python ends aborts the process
         if os.getpid() == pid:
-            ending.set()
+            ending.release()
             thread.join(_REPORT_S)
 
     thread = threading.Thread(target=run, name="gridagent-runner", daemon=True)
