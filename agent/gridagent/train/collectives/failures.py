@@ -10,8 +10,8 @@ released too, because they hold the sockets; hence `TolerantWork`, which release
 gloo never ends are abandoned: see waits.py.
 
 NCCL's kernels wait for a dead peer until they are aborted, and then end as if they had succeeded. So gloo's
-connections are watched while any is in flight, and results count only after `confirm_device`: before the
-vote once for the whole step, and after it for each collective.
+connections are watched while any is in flight, and results count only after `confirm_device`: once for
+all gradients, and during the update for each collective.
 """
 
 import functools
@@ -23,7 +23,6 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from itertools import islice
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any
@@ -47,8 +46,6 @@ _POLL_S = 0.05
 _CALM_S = 1.0
 #: gloo never reads a connection to its end if the next message is for a work that has failed.
 _UNREAD_S = 1.0
-#: Connections checked per poll. A rank that notices a death closes all of its own, so the news spreads.
-_PEERS_PER_POLL = 16
 #: A wait for these that times out does no harm. One for a send or a receive closes the connection.
 _WAITS_WITH_TIMEOUT = frozenset(("allreduce", "broadcast", "allgather", "barrier"))
 _DIRECT_WAIT = timedelta(seconds=_POLL_S)
@@ -111,8 +108,8 @@ class FailureHandler:
         self.exit: Callable[[FrameType], None] = lambda _caller: None
         #: A wait fails once it has lasted this long after a peer's connection ended.
         self.grace_s = math.inf
-        #: Without votes, a rank may finish the last step long before another. So all leave together.
-        self.ranks_vote = True
+        #: Set on all ranks that run attempts: one that finishes early must not look dead to the others.
+        self.leaves_together = False
         threading.Thread(target=self._watch, name="gridagent-peers", daemon=True).start()
 
     def wait(self, wait: Callable[[], object]) -> None:
@@ -212,13 +209,8 @@ class FailureHandler:
         self._ends.wake()
 
     def is_step_aborted(self) -> bool:
-        """Return whether the step is aborted before its vote. Polls the peers' connections."""
-        if not self.armed or self.grace_s:
-            return False
-        peers = dict(islice(self._peers().items(), _PEERS_PER_POLL)) if self.ranks_vote else {}
-        if peers and peers != sockets.still_open(peers):
-            self.fail("the connection to a peer was lost")
-        return bool(self.failure)
+        """Return whether the step is aborted before its update."""
+        return self.armed and not self.grace_s and bool(self.failure)
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
         """Wrap work that was just started."""
@@ -260,7 +252,7 @@ class FailureHandler:
             # Destroying a group waits for its works, and this may be running in a work's callback.
             self._dropping = threading.Thread(
                 target=_destroy_groups,
-                args=(dropped, self._aborted, _POLL_S if self.grace_s or not self.ranks_vote else 0.0),
+                args=(dropped, self._aborted),
                 name="gridagent-drop-groups",
                 daemon=True,
             )
@@ -359,7 +351,7 @@ class TolerantWork(dist.Work):
         return True
 
     def _is_final(self) -> bool:
-        """Return whether the result stays in use even if the step is aborted, or the vote is over."""
+        """Return whether the result stays in use even if the step is aborted, or the update has begun."""
         layout = self._method == "broadcast" and is_bucket_layout(sys._getframe(), self._args)
         return layout or bool(self._failures.grace_s)
 
@@ -400,11 +392,11 @@ def _has_accelerator() -> bool:
     return bool(device.accelerator_type())
 
 
-def _destroy_groups(dropped: list[Any], aborted: threading.Event, notice_s: float) -> None:
-    """Destroy dropped groups. `notice_s`: the time that peers get to see it before NCCL is aborted."""
+def _destroy_groups(dropped: list[Any], aborted: threading.Event) -> None:
+    """Destroy dropped groups."""
     if any(nccl.backends_of(dropped)):
         sockets.sever(sockets.for_groups(dropped))
-        time.sleep(notice_s)
+        time.sleep(_POLL_S)  # so that the peers see it before NCCL is aborted
         nccl.abort(dropped)
         nccl.dump_flight_recorder()  # it asks the device, which answers again now
     aborted.set()

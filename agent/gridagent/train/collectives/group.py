@@ -675,7 +675,7 @@ class GroupRegistry:
     def leave(self) -> None:
         """Call this before the process closes its groups after a normal end: see `leave_together`."""
         for world in self.groups()[:1]:
-            is_needed = self.failures and (device.current() or not self.failures.ranks_vote)
+            is_needed = self.failures and (device.current() or self.failures.leaves_together)
             if is_needed and (inner := world.inner) and not self._left:
                 self._left = True
                 device.synchronize()

@@ -450,7 +450,7 @@ class _FitRun(Run):
     def _optimizer_step(
         self, optimizer: Any, step: Callable[..., Any], closure: Any = None, **kwargs: Any
     ) -> Any:
-        """Step the optimizer. Lightning computes gradients in its closure, so the vote must follow that."""
+        """Step the optimizer. Lightning computes gradients in its closure, so they are confirmed there."""
 
         def evaluate() -> Any:
             loss = closure() if closure else None

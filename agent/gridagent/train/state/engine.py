@@ -28,7 +28,7 @@ class Engine(CountsBatches):
         self.connected_by = ""  #: a part of it that has communicators of its own
         self.has_stepped = False  #: since the session's last step
         self.loss: Any = None  #: the last that it has seen
-        self.before_update: Callable[[], None] = lambda: None  #: the vote: the update has collectives
+        self.before_update: Callable[[], None] = lambda: None  #: confirms the gradients
         self.is_rehearsing: Callable[[], bool] = lambda: False  #: a spare warms up, and needs no update
 
     def tensors(self) -> dict[str, Tensor]:

@@ -344,7 +344,7 @@ class Attempts:
         """From now on, block and wait for recovery when a collective fails."""
         runtime = self._runtime
         self._failures = failures = runtime.registry.tolerate_failures()
-        failures.ranks_vote = False
+        failures.leaves_together = True
         give_up = functools.partial(requeue, runtime)
         failures.between = self._between = CollectiveLog(failures, self._block_between_steps, give_up)
         self._end_evaluation = make_eval_reset(runtime.state)
