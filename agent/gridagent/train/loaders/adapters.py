@@ -22,8 +22,8 @@ from gridagent.train.loaders import sampler_state, worker_rng
 from gridagent.train.loaders.batch import Sample
 from gridagent.train.loaders.full_size import sharding_of
 from gridagent.train.loaders.parts import EPOCH_NAMES, parts_of
-from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.tensors import read_memory
 
 #: Fabric's loader counts its passes, and gives its sampler that as the epoch.
 _PASSES = "_num_iter_calls"
@@ -78,9 +78,10 @@ def _epochs_in(parts: Iterable[tuple[str, Any]]) -> dict[str, int]:
         if _PASSES in getattr(part, "__dict__", ()):
             found[path] = vars(part)[_PASSES]
         elif hasattr(type(part), "set_epoch"):
-            values = (getattr(part, name, None) for name in EPOCH_NAMES)
-            if (epoch := next((value for value in values if isinstance(value, int)), None)) is not None:
-                found[path] = epoch
+            for name in EPOCH_NAMES:
+                if isinstance(epoch := getattr(part, name, None), int):
+                    found[path] = epoch
+                    break
     return found
 
 
@@ -131,13 +132,26 @@ def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
 
 
 def _generators_in(parts: Iterable[tuple[str, Any]]) -> dict[str, torch.Generator]:
-    found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in parts}
-    return {path: value for path, value in found.items() if isinstance(value, torch.Generator)}
+    found = {}
+    for path, part in parts:
+        generator = getattr(part, "__dict__", {}).get("generator")
+        if generator is not None and isinstance(generator, torch.Generator):
+            found[path] = generator
+    return found
 
 
 def with_samplers(settings: dict[str, Any], samplers: dict[str, bytes]) -> dict[str, Any]:
     """Add values of `sampler_state` to a `LoaderSettings` state. Most loaders have none."""
     return {**settings, "samplers": samplers} if samplers else settings
+
+
+def _settings_of(loaders: list[Any]) -> dict[str, Any]:
+    parts = list(parts_of(loaders))
+    states = {}
+    for path, generator in _generators_in(parts).items():
+        state = generator.get_state()
+        states[path] = read_memory(state.data_ptr(), state.nbytes)
+    return {"epochs": _epochs_in(parts), "generators": states}
 
 
 class LoaderWithEpochs:
@@ -166,9 +180,7 @@ class LoaderSettings:
         self._loaders = loaders
 
     def state_dict(self) -> dict[str, Any]:
-        parts = list(parts_of(self._loaders))
-        states = {path: bytes(memory_of(value.get_state())) for path, value in _generators_in(parts).items()}
-        return {"epochs": _epochs_in(parts), "generators": states}
+        return _settings_of(self._loaders)
 
     def load_state_dict(self, settings: dict[str, Any]) -> None:
         _set_epochs(self._loaders, settings["epochs"])
@@ -270,9 +282,11 @@ class ReplayedLoader:
         """Return the position. Safe in any thread."""
         position = self._position
         digest = position["digest"].digest if position["batches"] > 0 else ""
-        paths = [path for key in ("opened", "first") for path in position.get(key, {}).get("samplers", ())]
-        now = with_samplers(self._settings(), sampler_state.read_small(self.roots(), paths))
-        return {**position, **self._size(), "digest": digest, "now": now}
+        now = _settings_of(roots := self.roots())
+        opened, first = position.get("opened", {}), position.get("first", {})
+        if paths := [*opened.get("samplers", ()), *first.get("samplers", ())]:
+            now = with_samplers(now, sampler_state.read_small(roots, paths))
+        return {**position, **(self._size() if self._ranks else {}), "digest": digest, "now": now}
 
     @property
     def follows_size(self) -> bool:
@@ -407,7 +421,7 @@ class ReplayedLoader:
             attributes["batch_sampler"] = sampler
 
     def _settings(self) -> dict[str, Any]:
-        return LoaderSettings(self.roots()).state_dict()
+        return _settings_of(self.roots())
 
     def _apply(self, settings: dict[str, Any]) -> None:
         LoaderSettings(self.roots()).load_state_dict(settings)

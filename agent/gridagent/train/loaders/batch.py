@@ -5,7 +5,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
-from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import torch
@@ -15,11 +15,14 @@ from gridagent.errors import GridagentError
 from gridagent.train.common import device
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.tensors import read_memory
 from gridagent.train.variables.baseline import Snapshot
 
 #: Immutable types.
 _PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
 _CONTAINERS = frozenset((dict, list, tuple))
+#: Marks consist mostly of these, and asking whether something is a tensor takes long.
+_DESCRIPTIONS = frozenset((str, int, tuple, torch.dtype))
 _DEPTH_MAX = 32
 _SAMPLE_ELEMENTS = 4096
 
@@ -61,16 +64,23 @@ class Sample:
             self._marks = _all_marks(batch, _sampled)
         except Opaque:
             self._marks = []
+        self._digest = ""
 
-    @cached_property
+    @property
     def digest(self) -> str:
         """Equal for equal batches; "" if the batch cannot be compared."""
-        whole = hashlib.blake2b(digest_size=12)
-        for part in (part for mark in self._marks for part in mark):
-            whole.update(
-                memory_of(device.on_host(part)) if isinstance(part, Tensor) else ascii(part).encode()
-            )
-        return whole.hexdigest() if self._marks else ""
+        if self._digest or not self._marks:
+            return self._digest
+        pieces: list[bytes | memoryview] = []
+        for part in chain.from_iterable(self._marks):
+            if type(part) is Tensor and part.is_cpu:  # it is our own contiguous copy
+                pieces.append(read_memory(part.data_ptr(), part.nbytes))
+            elif type(part) not in _DESCRIPTIONS and isinstance(part, Tensor):
+                pieces.append(memory_of(device.on_host(part)))
+            else:
+                pieces.append(ascii(part).encode())
+        self._digest = hashlib.blake2b(b"".join(pieces), digest_size=12).hexdigest()
+        return self._digest
 
 
 def _sampled(tensor: Tensor) -> Mark:

@@ -77,6 +77,7 @@ FILE_ENDS = "session.file_ends"
 ATTRIBUTES = "#attributes"
 #: Begins the tuple that stands for a wrapper among an optimizer's packed values.
 _WRAPPER = "tensor subclass"
+_PLAIN_TENSORS = frozenset((Tensor, nn.Parameter))
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,29 +294,45 @@ class RankState:
             tensors, states = optimizer_state_entries(name, optimizer)
             entries += tensors
             entries += optimizer_settings_entries(name, optimizer, states, self.changed_members(name))
-        entries += self.object_entries(loaders=loaders, variables=variables)
-        entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
-        return entries
-
-    def object_entries(self, *, loaders: bool, variables: bool) -> list[StateEntry]:
-        """Return the part of the `inventory` that is in no module, optimizer or random state."""
-        entries: list[StateEntry] = []
-        for name, tree in self.trees.items():
-            entries += object_entries(name, tree)
+        entries += self.tree_entries()
         if variables:
             snapshot = self.variables.capture(whole=True)
             entries += variable_entries(self.variables.send(snapshot), snapshot.large)
+        entries += self.position_entries(loaders=loaders)
+        entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
+        return entries
+
+    def tree_entries(self) -> list[StateEntry]:
+        """Return the part of the `inventory` that is in `trees`."""
+        entries: list[StateEntry] = []
+        for name, tree in self.trees.items():
+            entries += object_entries(name, tree)
+        return entries
+
+    def position_entries(self, *, loaders: bool = True) -> list[StateEntry]:
+        """Return the part of the `inventory` that tells how far the data has been read."""
+        entries: list[StateEntry] = []
         if self.shares.ended:
             entries.append(StateEntry(SHARES, "other", pack_shares(self.shares.ended)))
-        if loaders:
-            for name, loader in self.loaders.items():
-                entries += tree_entries(name, "other", loader.state_dict())
+        for name, loader in self.loaders.items() if loaders else ():
+            entries += tree_entries(name, "other", loader.state_dict())
         return entries
 
     def followed_entries(self) -> list[StateEntry]:
         """Like `fingerprint_entries`, but cheap: see `Fingerprinter.take_followed`."""
-        encoded = self.checks.take(only_followed=True)
+        encoded = self.checks.take_followed(self._root_named)
         return tree_entries(FINGERPRINT, "other", encoded) if encoded else []
+
+    def _root_named(self, name: str) -> Any:
+        """Return one of the roots of `_subject`; None if there is no such."""
+        if name in self.checked_objects:
+            return self.checked_objects[name]
+        if name in self.modules:
+            return unwrap(self.modules[name])
+        if name in self.trees:
+            return self.trees[name]
+        scopes = self.variables.in_scope(name or "__main__")
+        return SimpleNamespace(**scopes.popitem()[1]) if scopes else None
 
     def fingerprint_entries(self) -> list[StateEntry]:
         """Return what a save adds to the `inventory`, so that its load is checked."""
@@ -629,23 +646,22 @@ def _apply_extra_state(name: str, module: nn.Module, received: dict[str, StateEn
 
 def rng_entries_of(rng: Rng) -> list[StateEntry]:
     """Return the entries of these random states."""
-    tensors = {name: StateEntry(name, "rng", value) for name, value in rng.tensors.items()}
-    devices = [name for name in tensors if name in ("rng/torch", DEVICE_RNG)]
-    entries = [*(tensors.pop(name) for name in devices), _rng_entry("rng/python", rng.python)]
-    if rng.numpy is not None:
-        entries.append(_rng_entry("rng/numpy", rng.numpy))
-    return [*entries, *tensors.values()]
+    entries: list[StateEntry] = []
+    registered_ones: list[StateEntry] = []
+    for name, value in rng.tensors.items():
+        is_default = name in ("rng/torch", DEVICE_RNG)
+        (entries if is_default else registered_ones).append(StateEntry(name, "rng", value))
+    for name, state in ("rng/python", rng.python), ("rng/numpy", rng.numpy):
+        if state is not None:
+            last = _last_rng_entries.get(name)
+            if last is None or last[0] is not state:
+                last = _last_rng_entries[name] = state, tree_entries(name, "rng", state)[0]
+            entries.append(last[1])
+    return entries + registered_ones
 
 
 #: By name: the last state, and its entry. `Rng` gives the same object again while nothing is drawn.
 _last_rng_entries: dict[str, tuple[Any, StateEntry]] = {}
-
-
-def _rng_entry(name: str, state: tuple[Any, ...]) -> StateEntry:
-    last = _last_rng_entries.get(name)
-    if last is None or last[0] is not state:
-        last = _last_rng_entries[name] = state, tree_entries(name, "rng", state)[0]
-    return last[1]
 
 
 def tree_entries(name: str, category: str, tree: Any) -> list[StateEntry]:
@@ -656,7 +672,8 @@ def tree_entries(name: str, category: str, tree: Any) -> list[StateEntry]:
     except PackError as error:
         raise StateError(str(error)) from error
     entries = [StateEntry(name, category, packed)]
-    entries += [StateEntry(f"{name}#{i}", category, plain(one, name)) for i, one in enumerate(tensors)]
+    for at, tensor in enumerate(tensors):
+        entries.append(StateEntry(f"{name}#{at}", category, plain(tensor, name)))
     return entries
 
 
@@ -718,14 +735,18 @@ def optimizer_settings_entries(
     entries: list[StateEntry] = []
     groups: list[dict[str, Any]] = []
     for number, group in enumerate(optimizer.param_groups):
-        settings = {key: value for key, value in group.items() if key not in ("params", "param_names")}
+        settings = dict(group)
+        settings.pop("params", None)
+        settings.pop("param_names", None)
         for key, value in settings.items():
-            if isinstance(value, Tensor):
+            if type(value) not in SCALARS and isinstance(value, Tensor):
                 path = f"{name}/group{number}/{key}"
                 entries.append(StateEntry(path, "optimizer", plain(value, path)))
                 settings[key] = ("tensor",)
         groups.append(settings)
-    shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
+    shared = {}
+    if not _PLAIN_TENSORS.issuperset(map(type, optimizer.state)):
+        shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
     scalars: dict[str, Any] = {"state": states, "groups": groups, "shared": shared}
     scalars |= {"zeroed": indices} if (indices := zeroed(optimizer)) else {}
     scalars |= {"members": members} if members else {}

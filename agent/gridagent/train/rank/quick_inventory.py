@@ -5,29 +5,49 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any
 
+import msgspec
 from torch import Tensor, nn
 
 from gridagent.train.rank.inventory import (
+    VARIABLES,
     RankState,
     StateEntry,
     extra_state_entries,
     optimizer_settings_entries,
     optimizer_state_entries,
     rng_entries_of,
+    tree_entries,
 )
+from gridagent.train.rank.tables import StructureChanged as StructureChanged
+from gridagent.train.rank.tables import Tables
 from gridagent.train.state.modules import unwrap, with_extra_state
 from gridagent.train.state.optimizers import indexed
-from gridagent.train.state.packing import Prepacked
+from gridagent.train.state.packing import Prepacked, repacked_first
 from gridagent.train.state.rng import Rng
 from gridagent.train.state.tensors import is_wrapper, shard_of
+from gridagent.train.variables.variables import Sent
 
+#: The entry with the variables' baseline, which is large and never changes. `completed` puts it back.
+_START = f"{VARIABLES} (start)"
 _PLAIN_TYPES = frozenset((Tensor, nn.Parameter))
-_layout = attrgetter("shape", "dtype")
-_requires_grad = attrgetter("requires_grad")
+_shape, _dtype, _requires_grad = attrgetter("shape"), attrgetter("dtype"), attrgetter("requires_grad")
+_encode = msgspec.msgpack.Encoder().encode
 
 
-class StructureChanged(Exception):
-    """A tensor of a module or an optimizer has come, gone, or got another shape."""
+def completed(entries: dict[str, StateEntry]) -> dict[str, StateEntry]:
+    """Turn the entries of `read_for_slot` into the usual ones. Raises `ValueError` and `msgspec.MsgspecError`."""
+    if (start := entries.pop(_START, None)) is None:
+        return entries
+    if VARIABLES not in entries or not isinstance(blob := start.data, bytes):
+        raise ValueError("its variables are missing")
+
+    def with_start(encoded: bytes) -> bytes:
+        sent = msgspec.msgpack.decode(encoded, type=Sent)
+        sent.blobs[sent.start] = blob
+        return _encode(sent)
+
+    entries[VARIABLES] = StateEntry(VARIABLES, "other", repacked_first(entries[VARIABLES].data, with_start))
+    return entries
 
 
 class QuickInventory:
@@ -46,13 +66,18 @@ class QuickInventory:
         self._state = state
         tensors = {entry.name: entry.data for entry in residents if isinstance(entry.data, Tensor)}
         self.names = list(tensors)
-        self._layouts = list(map(_layout, tensors.values()))
-        self._modules = [part for module in state.modules.values() for part in unwrap(module).modules()]
-        self._extra = {name: list(with_extra_state(unwrap(one))) for name, one in state.modules.items()}
+        self._shapes = list(map(_shape, tensors.values()))
+        self._dtypes = list(map(_dtype, tensors.values()))
+        extra = {name: list(with_extra_state(unwrap(one))) for name, one in state.modules.items()}
+        self._extra = {name: children for name, children in extra.items() if children}
         self._parameters = [parameter for one in state.modules.values() for parameter in one.parameters()]
         self._states: dict[str, Prepacked] = {}
         self._members = {name: state.changed_members(name) for name in state.optimizers}
-        values, self._structure = self._read_tables()
+        self._markers = state.marker_entries()
+        self._start = StateEntry(_START, "other", b"")
+        modules = (part for module in state.modules.values() for part in unwrap(module).modules())
+        self._tables = Tables(modules, state.optimizers.values())
+        values = self._tables.read()
         self._places = self._find_places(values)
         self._trained_flags = list(map(_requires_grad, self._parameters))
         self._has_shards = not _PLAIN_TYPES.issuperset(type(values[at]) for at in self._places or ())
@@ -62,29 +87,41 @@ class QuickInventory:
 
         Raises `StructureChanged`, `StateError`, and whatever a registered object raises.
         """
+        residents, others = self.read_for_slot()
+        return residents, list(completed({entry.name: entry for entry in others}).values())
+
+    def read_for_slot(self) -> tuple[list[Tensor], list[StateEntry]]:
+        """Like `read`, but leave `completed` to the reader. Entries that stay the same object come first."""
         rng = Rng.read(self._state.generators)
         try:
             residents, others = self._walk() if self._places is None else self._look_up(self._places)
         finally:
             if not rng.same(Rng.read(self._state.generators)):  # reading a loader's state may draw numbers
                 rng.put_back()
-        is_alike = list(map(_layout, residents)) == self._layouts
-        if not is_alike or list(map(_requires_grad, self._parameters)) != self._trained_flags:
+        if (
+            list(map(_shape, residents)) != self._shapes
+            or list(map(_dtype, residents)) != self._dtypes
+            or list(map(_requires_grad, self._parameters)) != self._trained_flags
+        ):
             raise StructureChanged
-        return residents, [*others, *rng_entries_of(rng)]
+        return residents, others + rng_entries_of(rng)
 
     def _look_up(self, places: list[int]) -> tuple[list[Tensor], list[StateEntry]]:
         state = self._state
-        values, structure = self._read_tables()
-        if structure != self._structure:
-            raise StructureChanged
-        residents = list(map(values.__getitem__, places))
-        others = state.marker_entries()
+        residents = list(map(self._tables.read().__getitem__, places))
+        others = self._markers.copy()
         for name, children in self._extra.items():
             others += extra_state_entries(name, children)
         for name, optimizer in state.optimizers.items():
             others += optimizer_settings_entries(name, optimizer, self._states[name], self._members[name])
-        others += state.object_entries(loaders=True, variables=True)
+        others += state.tree_entries()
+        sent, start, large = state.variables.send_whole()
+        others += tree_entries(VARIABLES, "other", (_encode(sent), large))
+        others += state.position_entries()
+        if start:
+            if start is not self._start.data:
+                self._start = StateEntry(_START, "other", start)
+            others.insert(0, self._start)
         return list(map(shard_of, residents)) if self._has_shards else residents, others
 
     def _walk(self) -> tuple[list[Tensor], list[StateEntry]]:
@@ -92,28 +129,6 @@ class QuickInventory:
         residents: list[Any] = [entries.pop(name).data for name in self.names if name in entries]
         others = [entry for entry in entries.values() if entry.category != "rng"]
         return residents, others
-
-    def _read_tables(self) -> tuple[list[Any], list[Any]]:
-        """Return the values of all tables, and something that is equal while they mean the same."""
-        optimizers = self._state.optimizers.values()
-        attributes = list(map(vars, self._modules))
-        tables = [one[key] for key in ("_parameters", "_buffers") for one in attributes]
-        tables += chain.from_iterable(optimizer.state.values() for optimizer in optimizers)
-        values = list(chain.from_iterable(map(dict.values, tables)))
-        owners = chain(
-            chain.from_iterable(one["_modules"].values() for one in attributes),
-            *(optimizer.state for optimizer in optimizers),
-            *(group["params"] for optimizer in optimizers for group in optimizer.param_groups),
-        )
-        structure = [
-            list(chain.from_iterable(tables)),
-            list(map(len, tables)),
-            list(map(type, values)),
-            len(set(map(id, values))),  # fewer if weights are tied
-            list(map(id, owners)),
-            [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups],
-        ]
-        return values, structure
 
     def _find_places(self, values: list[Any]) -> list[int] | None:
         """Return where each resident is among the tables' values; None unless all are simply there."""

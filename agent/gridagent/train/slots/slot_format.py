@@ -18,6 +18,8 @@ from gridagent import wire
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.local.slot_memory import FILE_HEAD, FILE_MARK, HEADER_BYTES, Header
 from gridagent.train.rank.inventory import StateEntry, StateError, entry_bytes
+from gridagent.train.rank.quick_inventory import completed
+from gridagent.train.state.tensors import read_memory
 from gridagent.train.transport.partial import Head
 from gridagent.train.transport.pieces import Destination, ManifestEntry, Piece, manifest_of
 
@@ -95,15 +97,33 @@ def described_bytes(description: Common | Record) -> int:
 
 
 def write_entries(
-    part: memoryview, entries: Sequence[StateEntry], start_bytes: int
+    part: memoryview, entries: Sequence[StateEntry], start_bytes: int, held: dict[int, bytes]
 ) -> tuple[list[Placed], int]:
-    """Copy entries into a part, and return what `place` does. Raises `NoRoom`."""
-    placed, end_bytes = place(entries, start_bytes)
-    if end_bytes > len(part):
-        raise NoRoom
-    for entry, (wanted, at) in zip(entries, placed, strict=True):
-        part[at : at + wanted.nbytes] = entry_bytes(entry)
-    return placed, end_bytes
+    """Copy entries into a part, and return what `place` does. Raises `NoRoom`.
+
+    `held` has the packed entries that the last call has left in this part, by their place. It is updated.
+    """
+    placed = []
+    before = held.copy()
+    held.clear()
+    for entry in entries:
+        data = entry.data
+        if type(data) is bytes:
+            wanted = ManifestEntry(entry.name, entry.category, "packed", (len(data),), len(data))
+        elif entry.category == "rng" and type(data) is Tensor and data.is_cpu and data.dtype is torch.uint8:
+            data = read_memory(data.data_ptr(), data.nbytes)
+            wanted = ManifestEntry(entry.name, "rng", "uint8", (len(data),), len(data))
+        else:
+            (wanted,) = manifest_of([entry])
+        if start_bytes + wanted.nbytes > len(part):
+            raise NoRoom
+        if before.get(start_bytes) is not data:
+            part[start_bytes : start_bytes + wanted.nbytes] = data if type(data) is bytes else entry_bytes(entry)
+        if type(data) is bytes and data:
+            held[start_bytes] = data
+        placed.append((wanted, start_bytes))
+        start_bytes += -(-wanted.nbytes // _ALIGN_BYTES) * _ALIGN_BYTES
+    return placed, start_bytes
 
 
 def finish(part: memoryview, description: Common | Record, start_bytes: int) -> int:
@@ -145,7 +165,7 @@ class MappedSlot:
         places = [(self._common_part, placed) for placed in self.common.frozen]
         places += [(self._part, placed) for placed in (*self.common.residents, *self.record.entries)]
         with _refusing_damage():
-            return {placed[0].name: _entry_at(part, placed) for part, placed in places}
+            return completed({placed[0].name: _entry_at(part, placed) for part, placed in places})
 
 
 def _entry_at(part: memoryview, placed: Placed) -> StateEntry:
@@ -191,7 +211,7 @@ def read(file: BinaryIO, wanted: wire.Snapshot, claim: MemoryClaim) -> tuple[Hea
         frozen = _moved(common.frozen, omitted_common_bytes)
         changing = _moved([*common.residents, *record.entries], omitted_slot_bytes)
         entries = _entries(file, FILE_HEAD.size, frozen, claim)
-        entries |= _entries(file, slot_start_bytes, changing, claim)
+        entries = completed(entries | _entries(file, slot_start_bytes, changing, claim))
     omitted = [entry.name for entry, _ in (*common.frozen, *common.residents) if entry.name not in entries]
     return Head(
         "slot",

@@ -1,6 +1,7 @@
 """Write a rank's state into the next of its slots."""
 
 import contextlib
+import functools
 import mmap
 import os
 import queue
@@ -19,6 +20,7 @@ from gridagent.common.local.slot_memory import HEADER_BYTES, SLOT_COUNT, Header,
 from gridagent.train.common import device
 from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.slots import slot_format
+from gridagent.train.slots.direct_copy import DirectCopy
 from gridagent.train.slots.device_copy import DeviceCopy, Stalls
 from gridagent.train.slots.slot_format import Common, Record
 from gridagent.train.transport import partial
@@ -134,11 +136,15 @@ class SlotRing:
             [slot_format.tensor_at(slot, placed) for placed in layout.common.residents]
             for slot in self._slots
         ]
+        self._starts_bytes = [layout.start_bytes(at) for at in range(SLOT_COUNT)]
+        self._held: list[dict[int, bytes]] = [{} for _ in self._slots]  #: see `write_entries`
+        self._direct = DirectCopy(self._slots, layout.common.residents)
         self._next = 0
         self._device_copy: DeviceCopy | None = None  #: the last one, until an update has been held for it
         self._copies: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._is_idle = threading.Event()
         self._is_idle.set()
+        self._is_queued = False  #: a copy, since the last `wait`
         threading.Thread(target=self._run_copies, name="gridagent-slots", daemon=True).start()
         # Last, so that no error leaves it pinned. A fork is harmless, since shared pages are never copied.
         self.is_pinned = device.pin(self._address, layout.size_bytes)
@@ -183,35 +189,43 @@ class SlotRing:
             overlaps: The moments may be copied beside the next step. Call `hold_update` before its update.
             is_sound: Asked after the copy: whether the work behind this state is known to have succeeded.
         """
-        self.wait()
+        if self._is_queued:
+            self.wait()
         layout, index = self.layout, self._next
-        part, places = self._slots[index], self._places[index]
+        part, places, held = self._slots[index], self._places[index], self._held[index]
         self.header.clear(index)
-        placed, end_bytes, left = _write_host_entries(part, others, layout.residents_bytes)
+        has_device = device.current() is not None
+        if has_device:
+            placed, end_bytes, left = _write_host_entries(part, others, layout.residents_bytes, held)
+        else:
+            placed, end_bytes = slot_format.write_entries(part, others, layout.residents_bytes, held)
         size_bytes = slot_format.finish(part, Record(generation, step, time.time(), placed), end_bytes)
-        slot = Slot(step, generation, layout.start_bytes(index), size_bytes)
+        slot = Slot(step, generation, self._starts_bytes[index], size_bytes)
+        is_beside = overlaps and layout.moments_bytes >= _BESIDE_BYTES_MIN
         tensors = list(map(residents.__getitem__, layout.at_boundary))
         moments = list(map(residents.__getitem__, layout.moments))
-        is_beside = overlaps and layout.moments_bytes >= _BESIDE_BYTES_MIN
-        if device.current():
+        now, later = (tensors, moments) if is_beside else (tensors + moments, [])
+        if has_device:
             places = [slot_format.tensor_at(part, one) for one in placed[len(placed) - len(left) :]] + places
-            now, later = (left + tensors, moments) if is_beside else (left + tensors + moments, [])
-            copy = DeviceCopy(places, now, later, is_pinned=self.is_pinned)
+            copy = DeviceCopy(places, left + now, later, is_pinned=self.is_pinned)
             self._device_copy = copy if is_beside else None
             finish = copy.finish
         else:
-            finish = _begin_host_copy(places, tensors, moments)
+            versions = list(map(_version, moments))
+            if not self._direct.copy(index, now):
+                _copy(places[: len(now)], now)
+            finish = functools.partial(_finish_host_copy, places, later, moments, versions)
         self._next = (index + 1) % SLOT_COUNT
-
-        def commit() -> None:
-            if finish() and is_sound():
-                self.header.commit(index, slot)
-
-        if is_beside or device.current():
+        if is_beside or has_device:
+            self._is_queued = True
             self._is_idle.clear()
-            self._copies.put(commit)
+            self._copies.put(functools.partial(self._commit, index, slot, finish, is_sound))
         else:
-            commit()
+            self._commit(index, slot, finish, is_sound)
+
+    def _commit(self, index: int, slot: Slot, finish: Callable[[], bool], is_sound: Callable[[], bool]) -> None:
+        if finish() and is_sound():
+            self.header.commit(index, slot)
 
     @property
     def is_copying(self) -> bool:
@@ -229,6 +243,7 @@ class SlotRing:
     def wait(self) -> None:
         """Wait until the last slot is committed or discarded, and no copy reads the rank's tensors."""
         self._is_idle.wait()
+        self._is_queued = False
 
     def clear(self) -> None:
         """Mark all slots as empty."""
@@ -269,33 +284,25 @@ def _allocate(file: FileIO, size_bytes: int) -> None:
 
 
 def _write_host_entries(
-    part: memoryview, entries: Sequence[StateEntry], start_bytes: int
+    part: memoryview, entries: Sequence[StateEntry], start_bytes: int, held: dict[int, bytes]
 ) -> tuple[list[slot_format.Placed], int, list[Tensor]]:
     """Like `write_entries`, but return a device's tensors instead of waiting for each. They come last."""
-    if device.current() is None:
-        return *slot_format.write_entries(part, entries, start_bytes), []
     tensors = {entry.name: entry.data for entry in entries if isinstance(entry.data, Tensor)}
     device.wait_for_pinned(tensors.values())
     left = {name: tensor for name, tensor in tensors.items() if not tensor.is_cpu}
     on_host = [entry for entry in entries if entry.name not in left]
-    placed, end_bytes = slot_format.write_entries(part, on_host, start_bytes)
+    placed, end_bytes = slot_format.write_entries(part, on_host, start_bytes, held)
     later, end_bytes = slot_format.place((entry for entry in entries if entry.name in left), end_bytes)
     return placed + later, end_bytes, list(left.values())
 
 
-def _begin_host_copy(
-    places: list[Tensor], tensors: list[Tensor], moments: list[Tensor]
-) -> Callable[[], bool]:
-    """Copy `tensors`. Return a function that copies the moments, and tells whether they are whole."""
-    count = len(tensors)
-    _copy(places[:count], tensors)
-    versions = list(map(_version, moments))
-
-    def finish() -> bool:
-        _copy(places[count:], moments)
-        return list(map(_version, moments)) == versions
-
-    return finish
+def _finish_host_copy(
+    places: list[Tensor], later: list[Tensor], moments: list[Tensor], versions: list[int]
+) -> bool:
+    """Copy what has been left for `later`, and return whether the moments are whole."""
+    if later:
+        _copy(places[-len(later) :], later)
+    return list(map(_version, moments)) == versions
 
 
 def _copy(places: list[Tensor], tensors: list[Tensor]) -> None:

@@ -81,6 +81,7 @@ class Slots:
         self._misses = 0
         self._asks = 0
         self._written = 0
+        self._has_idle_core = _has_idle_core()  #: as of the last agreement
         self._write_s = 0.0  #: what the last slot has cost the training thread at its boundary
         self._waits = Stopwatch()  #: for its copy
         self._costs_s: deque[float] = deque(maxlen=_COSTS_KEPT)
@@ -118,6 +119,7 @@ class Slots:
     def follow_agreement(self, steps: int) -> None:
         """Take a slot after every so many steps from now on, or none."""
         self.steps = steps
+        self._has_idle_core = _has_idle_core()
         if not steps:
             self.close()
         self.working_steps = steps if self._basis and self._ring and self.cost_s else 0
@@ -235,7 +237,7 @@ class Slots:
     def _count_cost(self, ring: SlotRing) -> None:
         stalls_s = ring.stalls.take_s()
         if self._written > _UNCOUNTED:
-            has_idle_core = _has_idle_core()
+            has_idle_core = self._has_idle_core
             beside_s = 0.0 if has_idle_core else ring.copy_s + self.sending.cost_s
             if device.current():  # its stalls include our own time
                 self._costs_s.extend(stall_s + beside_s for stall_s in stalls_s)
@@ -252,7 +254,7 @@ class Slots:
         self._clear_if_missed()
         if basis.frozen.may_have_changed() or basis.arrays.has_changed():
             raise StructureChanged
-        residents, others = basis.inventory.read()
+        residents, others = basis.inventory.read_for_slot()
         others += runtime.state.followed_entries()
         if not ring.is_filled:
             ring.fill_common(residents)

@@ -43,6 +43,8 @@ class Peek:
         self._first = self._read()
 
     def has_changed(self) -> bool:
+        if not (self._on_host or self._on_device):
+            return False
         if self._has_pinned:
             device.synchronize_all()
         # The views do not keep their memory, which the script may have replaced or freed.
@@ -110,7 +112,7 @@ class FrozenWeights:
 
     def may_have_changed(self) -> bool:
         """Take a quick look."""
-        return self._read_versions() != self._versions or self._peek.has_changed()
+        return bool(self._parameters) and (self._read_versions() != self._versions or self._peek.has_changed())
 
     def changed(self) -> set[str]:
         """Read all values, and return the names of those that are not as at first."""

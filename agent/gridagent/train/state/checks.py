@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -10,9 +11,9 @@ from gridagent.train.injected import (
     OPTIMIZER_STATE,
     WEIGHTS,
     Difference,
-    Fingerprinter,
     Subject,
 )
+from gridagent.train.state.followed import PlannedFingerprinter
 from gridagent.train.state.tensors import StateError
 
 #: A state that differs in one of these is not trained on.
@@ -24,20 +25,27 @@ class StateChecks:
 
     def __init__(self) -> None:
         self.differences: list[Difference] = []  #: after the last load
-        self.fingerprinter: Fingerprinter | None = None
+        self.fingerprinter: PlannedFingerprinter | None = None
         self.guard = ErrorBoundary("fingerprint of the state")
         self._saved: dict[str, dict[str, str]] = {}
 
     def begin(self, subject: Callable[[], Subject], data: Mapping[str, object]) -> None:
         """Note the script's start-up values. Call it before the first step. See `Fingerprinter`."""
         with self.guard:
-            self.fingerprinter = Fingerprinter(subject, data)
+            self.fingerprinter = PlannedFingerprinter(subject, data)
 
-    def take(self, *, only_followed: bool = False) -> bytes:
+    def take(self) -> bytes:
         """Return the encoded fingerprint of the present state; nothing if it cannot be taken."""
         if (taker := self.fingerprinter) is not None:
             with self.guard:
-                return msgspec.msgpack.encode(taker.take_followed() if only_followed else taker.take())
+                return msgspec.msgpack.encode(taker.take())
+        return b""
+
+    def take_followed(self, root_named: Callable[[str], Any]) -> bytes:
+        """Like `take`, but cheap: see `Fingerprinter.take_followed`."""
+        if (taker := self.fingerprinter) is not None:
+            with self.guard:
+                return msgspec.msgpack.encode(taker.take_by_plan(root_named))
         return b""
 
     def after_load(self, encoded: bytes) -> None:

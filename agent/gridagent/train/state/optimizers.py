@@ -1,6 +1,8 @@
 """Read and restore what optimizers keep besides per-parameter state: groups and subclass extras."""
 
 from collections.abc import Collection
+from itertools import chain, compress, count, repeat
+from operator import attrgetter, is_not, itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -12,6 +14,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from gridagent.train.state.instances import instances
 from gridagent.train.state.packing import pack
 
+_grad, _members = attrgetter("grad"), itemgetter("params")
 _USUAL = ("state", "param_groups")
 #: A grad scaler sets these on a fused optimizer during its step.
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
@@ -69,7 +72,7 @@ def indexed(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters in the order of the optimizer's own state_dict numbering."""
     if is_wrapped(optimizer):
         return _wrapped[optimizer]
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return list(chain.from_iterable(map(_members, optimizer.param_groups)))
 
 
 def zeroed(optimizer: Optimizer) -> list[int]:
@@ -77,7 +80,7 @@ def zeroed(optimizer: Optimizer) -> list[int]:
 
     The optimizer updates these even if a step does not use them, and skips the others.
     """
-    return [index for index, parameter in enumerate(indexed(optimizer)) if parameter.grad is not None]
+    return list(compress(count(), map(is_not, map(_grad, indexed(optimizer)), repeat(None))))
 
 
 def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:

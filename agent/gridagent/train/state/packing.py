@@ -13,6 +13,7 @@ import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from enum import Enum
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -30,6 +31,7 @@ _decode = msgspec.msgpack.Decoder().decode
 _NATIVE_TYPES = frozenset({type(None), bool, float, str, bytes})
 _KEY_TYPES = (str, int, float, tuple)
 _FEW_ITEMS = 16
+_INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
 #: Converts a subclass's value to the plain type, even if the subclass overrides `str()` and the like.
 _SCALARS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (int, int.__int__),
@@ -75,6 +77,12 @@ def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
         return _encode(_to_plain(tree, tensors, path))
     except UnicodeEncodeError as error:
         raise PackError(f"{path or 'state'}: contains a string that is not valid Unicode: {error}") from None
+
+
+def repacked_first(data: Any, change: Callable[[bytes], bytes]) -> bytes:
+    """Change the bytes with which a packed tuple begins. Raises `msgspec.MsgspecError` and `ValueError`."""
+    tag, (first, *rest) = msgspec.msgpack.decode(data, type=tuple[str, list[msgspec.Raw]])
+    return _encode([tag, [change(msgspec.msgpack.decode(first, type=bytes)), *rest]])
 
 
 def unpack(data: bytes, tensors: list[torch.Tensor]) -> Any:
@@ -140,10 +148,20 @@ _PARAMETER = _name(nn.Parameter)
 def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
     kind = type(value)
     if kind is dict:  # the commonest kinds come first, and take no slow `isinstance`
-        return ["d", _pairs(value, tensors, path)]
+        pairs = []
+        for key, item in value.items():
+            if type(key) is not str:
+                return ["d", _pairs(value, tensors, path, pairs)]
+            if type(item) in _NATIVE_TYPES or (type(item) is int and _INT_MIN <= item <= _INT_MAX):
+                pairs.append((key, item))
+            else:
+                pairs.append((key, _to_plain(item, tensors, f"{path}.{key}")))
+        return ["d", pairs]
     if kind is list or kind is tuple:
+        if _NATIVE_TYPES.issuperset(map(type, value)):
+            return ["l" if kind is list else "t", value]
         return ["l" if kind is list else "t", _items(value, tensors, path)]
-    if _is_native(value):
+    if kind in _NATIVE_TYPES or (kind is int and _INT_MIN <= value <= _INT_MAX):
         return value
     if kind is int:
         return ["i", str(value)]
@@ -164,7 +182,7 @@ def _subclass_to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> An
     if isinstance(value, tuple):
         return ["t", _items(value, tensors, path), _name(kind)]
     if isinstance(value, Mapping):
-        return ["d", _pairs(value, tensors, path), _name(kind)]
+        return ["d", _pairs(value, tensors, path, []), _name(kind)]
     for base, plain in _SCALARS:
         if isinstance(value, base):
             inside = value.value if isinstance(value, Enum) else plain(value)
@@ -191,12 +209,12 @@ def _are_native(values: Sequence[Any]) -> bool:
 
 
 def _is_native(value: Any) -> bool:
-    return type(value) in _NATIVE_TYPES or (type(value) is int and -(1 << 63) <= value < 1 << 64)
+    return type(value) in _NATIVE_TYPES or (type(value) is int and _INT_MIN <= value <= _INT_MAX)
 
 
-def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str) -> list[Any]:
-    pairs = []
-    for key, item in value.items():
+def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str, pairs: list[Any]) -> list[Any]:
+    """Add those that `pairs` does not have yet."""
+    for key, item in islice(value.items(), len(pairs), None):
         if not isinstance(key, _KEY_TYPES):
             raise PackError(f"{path}: a key of type {type(key).__name__} cannot be moved; use strings")
         plain_key = key if type(key) is str else _to_plain(key, tensors, path)

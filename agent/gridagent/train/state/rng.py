@@ -18,6 +18,7 @@ from torch import Tensor
 
 from gridagent.train.common import device
 from gridagent.train.state.packing import memory_of
+from gridagent.train.state.tensors import read_memory
 
 #: Without an index, because the rank's next process may have another. No registered name has a colon.
 DEVICE_RNG = "rng/torch:device"
@@ -50,7 +51,7 @@ class Rng:
     @classmethod
     def read(cls, generators: dict[str, torch.Generator]) -> "Rng":
         """Read the current random states; `generators` are those that the script has registered."""
-        tensors = {"rng/torch": torch.get_rng_state()}
+        tensors = {"rng/torch": torch.default_generator.get_state()}
         if own := device.current():
             tensors[DEVICE_RNG] = torch.get_device_module(own).get_rng_state(own)
         for name, generator in generators.items():
@@ -122,7 +123,7 @@ def scramble(generators: dict[str, torch.Generator]) -> None:
 
 def _bytes(state: Tensor) -> bytes:
     """Comparing bytes takes a tenth of `torch.equal`'s time, and each batch is checked."""
-    return ctypes.string_at(state.data_ptr(), state.nbytes)
+    return read_memory(state.data_ptr(), state.nbytes)
 
 
 def _seed() -> int:
@@ -164,7 +165,7 @@ def _numpy_state() -> tuple[Any, ...] | None:
     generator: Any = legacy.get_bit_generator() if hasattr(legacy, "get_bit_generator") else None
     if type(generator).__name__ != "MT19937":
         return tuple(legacy.get_state())
-    data = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
+    data = read_memory(generator.ctypes.state_address, _MT19937_BYTES)
     state = _numpy_seen.get(data)
     # A cached second Gaussian is stored outside the generator's bytes, so its use would not show in them.
     if state is None or state[3]:

@@ -4,6 +4,8 @@ A *wrapper* is a tensor subclass without memory of its own, such as torchao's 8-
 quantised weight. Its values are in the plain tensors that its `__tensor_flatten__` names, its *parts*.
 """
 
+import ctypes
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -14,6 +16,10 @@ from gridagent.errors import GridagentError
 #: In a name, between a wrapper and the attribute that holds a part.
 PART_MARK = "@"
 _PLAIN_TYPES = (Tensor, nn.Parameter)
+#: Returns so many bytes from an address. Unlike `ctypes.string_at`, it runs no Python.
+read_memory: Callable[[int, int], bytes] = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
+    ("PyBytes_FromStringAndSize", ctypes.pythonapi)
+)
 
 
 class StateError(GridagentError):

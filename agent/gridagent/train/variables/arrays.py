@@ -18,6 +18,12 @@ from gridagent.train.variables.values import dtype_named
 _WHOLE_BYTES_MAX = 1 << 20
 _SAMPLES = 4096
 _COMPARED_BYTES = 16 << 20
+_TINY_BYTES_MAX = 16 << 10
+#: With their names. None of them is complex or quantised.
+USUAL_DTYPES = {
+    getattr(torch, name): name
+    for name in ("float64", "float32", "float16", "bfloat16", "int64", "int32", "uint8", "bool")
+}
 
 
 class Layout(NamedTuple):
@@ -41,6 +47,20 @@ def memory(value: Any) -> Tensor | None:
     if type(inner) not in (Tensor, nn.Parameter) or describe_unreadable(inner) or inner.is_conj():
         return None
     return inner.detach()
+
+
+def address_if_tiny(tensor: Tensor) -> int:
+    """Return where a small `Tensor` of no subclass has its values in a row, ready to be read; else 0."""
+    try:
+        is_plain = tensor.is_cpu and tensor.dtype in USUAL_DTYPES and tensor.is_contiguous()
+        if not is_plain or tensor.is_nested or tensor.is_neg() or not 0 < tensor.nbytes <= _TINY_BYTES_MAX:
+            return 0
+        address, storage = tensor.data_ptr(), tensor.untyped_storage()
+        start = storage.data_ptr()
+    except RuntimeError:  # such as a sparse one
+        return 0
+    has_memory = start and address + tensor.nbytes <= start + storage.nbytes()
+    return address if has_memory and not (device.current() and tensor.is_pinned()) else 0
 
 
 def _numpy_memory(array: Any) -> Tensor | None:

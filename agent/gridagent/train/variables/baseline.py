@@ -5,8 +5,10 @@ Most never change. A `ContainerWatch` finds those that do, and only they are rea
 
 import contextlib
 import hashlib
+import weakref
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress
 from operator import attrgetter, is_, ne
 from typing import Any
@@ -20,43 +22,28 @@ from gridagent.train.variables import arrays, encoding, kinds
 from gridagent.train.variables.chunks import Chunks
 from gridagent.train.variables.container_watch import ContainerWatch
 from gridagent.train.variables.encoding import (
+    AS_THEY_ARE,
     DELETED,
     INLINE,
-    STUCK,
     VIEW,
     Encoder,
     Index,
     Limits,
     Record,
-    TooLarge,
 )
-from gridagent.train.variables.kinds import Kind, Surroundings
+from gridagent.train.variables.kinds import Registered, Surroundings
+from gridagent.train.variables.nodes import GONE
+from gridagent.train.variables.nodes import Node as Node
+from gridagent.train.variables.quick_changes import QuickChanges
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.records import CONTENT, ROOT, reachable
 from gridagent.train.variables.scopes import Scope
 
 #: Of a larger container no copy is kept, so that a change is found only in its samples.
 _COPIED_ITEMS_MAX = 200_000
-_GONE = object()
-#: A record holds any value of these types itself.
-_AS_THEY_ARE = frozenset((float, bool, type(None)))
 _version = attrgetter("_version")
 _layout = attrgetter("shape", "dtype")
 encode = msgspec.msgpack.Encoder(enc_hook=arrays.to_bytes).encode
-
-
-@dataclass(slots=True, eq=False)
-class Node:
-    """An object of the baseline."""
-
-    name: str
-    value: Any
-    kind: Kind
-    attributes: dict[str, Any]
-    items: Any  #: a copy
-    content: Any  #: of an array: its digest
-    sample: list[Any] | None = None  #: of a large container
-    has_changed: bool = False  #: an array's values, or a large container's
 
 
 @dataclass
@@ -88,7 +75,6 @@ class Baseline:
         self.found_hidden: list[str] = []  #: all arrays with hidden writes so far
         self.found_late: list[str] = []  #: hidden writes that were noted after the last step's end
         self.misses = 0  #: counts the changes that scans had missed
-        self._too_large: set[str] = set()
         self._start: tuple[str, bytes] | None = None
         self._sort(())
 
@@ -113,21 +99,22 @@ class Baseline:
         self, node: Node, attributes: Iterable[str], items: Iterable[Any], *, content: bool = False
     ) -> None:
         """Have these parts of an object appear in every snapshot, also while they are as in the baseline."""
+        self._quick = None
         held: Any
         key: Any
         for held, keys in ((node.attributes, attributes), (node.items, items if node.sample is None else ())):
             for key in keys:
                 if isinstance(held, list):
-                    held[key : key + 1] = [_GONE]
+                    held[key : key + 1] = [GONE]
                 elif key in held:
-                    held[key] = _GONE
+                    held[key] = GONE
                 self._hot[node] = None
         if content:
             self._hot[node] = None
             if node.kind is kinds.ARRAY:
                 node.has_changed = bool(node.content)
             else:
-                node.content = _GONE
+                node.content = GONE
 
     def differing_scalars(self, node: Node) -> dict[str, Any]:
         """Return the attributes that are plain values, and others than in the baseline."""
@@ -136,7 +123,7 @@ class Baseline:
         return {
             key: item
             for key, item in node.kind.attributes(node.value, self._around).items()
-            if type(item) in SCALARS and (before := node.attributes.get(key, _GONE)) is not _GONE
+            if type(item) in SCALARS and (before := node.attributes.get(key, GONE)) is not GONE
             if before is not item
         }
 
@@ -178,7 +165,7 @@ class Baseline:
         for held in (attributes, node.items):  # holding an activation would keep its memory for good
             for key, item in _pairs(held) if node.sample is None else ():
                 if issubclass(type(item), Tensor) and arrays.is_activation(item):
-                    held[key] = _GONE
+                    held[key] = GONE
         return node
 
     # ---------------------------------------------------------------------------------------- scanning
@@ -186,11 +173,13 @@ class Baseline:
     def _sort(self, hot: Collection[Node]) -> None:
         """Sort the nodes into those that are compared in one pass, and the hot ones, which are read."""
         self._hot = dict.fromkeys(hot)
+        #: With the number of hot nodes and the registered objects for which it was made.
+        self._quick: tuple[QuickChanges, int, weakref.ref[Registered]] | None = None
         cold: list[tuple[Node, Collection[Any]]] = []
         for node in self.nodes.values():
             views = None if node.sample is not None else node.kind.views(node.value)
             is_small_numpy = (
-                not isinstance(node.value, Tensor) and node.kind is kinds.ARRAY and self._is_inline(node)
+                not isinstance(node.value, Tensor) and node.kind is kinds.ARRAY and _is_inline(self.records[node.name])
             )
             if views is None or node.has_changed or is_small_numpy or self._holds_gone(node):
                 self._hot[node] = None
@@ -204,15 +193,13 @@ class Baseline:
         self._tensors = [node.value for node in self._versioned]
         self._versions = list(map(_version, self._tensors))
 
-    def _is_inline(self, node: Node) -> bool:
-        return bool(self.records[node.name][4][1] == INLINE)
-
     def _holds_gone(self, node: Node) -> bool:
-        return any(item is _GONE for held in (node.attributes, node.items) for _, item in _pairs(held))
+        return any(item is GONE for held in (node.attributes, node.items) for _, item in _pairs(held))
 
     def scan(self) -> None:
         """Make each node hot in which something has changed."""
-        self._hot.update(dict.fromkeys(self._cold.take_changed()))
+        for node in self._cold.take_changed():
+            self._hot[node] = None
         if (versions := list(map(_version, self._tensors))) != self._versions:
             for node in compress(self._versioned, map(ne, versions, self._versions)):
                 node.has_changed, self._hot[node] = True, None
@@ -270,7 +257,7 @@ class Baseline:
         if not self._is_registered_as_noted():
             self._note_registered()
         self.check_containers()
-        self._too_large.clear()
+        self.index.too_large.clear()
         snapshot = self.capture(encoding.WHOLE, self.nodes.values())
         changed = self._changed_nodes(snapshot)
         self.misses += any(node not in self._hot for node in changed)
@@ -298,18 +285,27 @@ class Baseline:
         for node in self.nodes.values() if gone else ():
             for held in (node.attributes, node.items if node.sample is None else None):
                 for key in [key for key, item in _pairs(held) if _leads_to(item, gone)]:
-                    held[key] = _GONE
+                    held[key] = GONE
 
     # --------------------------------------------------------------------------------------- capturing
 
-    def capture(self, limits: Limits, nodes: Collection[Node] = ()) -> Snapshot:
-        """Return what has changed in these nodes; by default, in those in which a scan finds a change."""
+    def capture(self, limits: Limits, nodes: Collection[Node] = (), *, by_plan: bool = False) -> Snapshot:
+        """Return what has changed in these nodes; by default, in those in which a scan finds a change.
+
+        `by_plan`: the result is the same, and comes sooner if the call is repeated in each step.
+        """
         self.scan()
         stream_count = len(self.index.streams)
-        encoder, changes = Encoder(self._around, self.index, self._chunks, limits), {}
-        for node in nodes or self._hot:
-            if record := self._changes(node, encoder, limits):
-                changes[node.name] = record
+        encoder = Encoder(self._around, self.index, self._chunks, limits)
+        if by_plan and not nodes:
+            quick, registered = self._quick, self._around.registered
+            if quick is None or quick[1] != len(self._hot) or quick[2]() is not registered:
+                plan = QuickChanges(self._hot, self._around, partial(_changes_of, self.records, self._around))
+                quick = self._quick = plan, len(self._hot), weakref.ref(registered)
+            changes = quick[0].read(encoder)
+        else:
+            found = (_changes_of(self.records, self._around, node, encoder) for node in nodes or self._hot)
+            changes = {node.name: one for node, one in zip(nodes or self._hot, found, strict=True) if one}
         if len(self.index.streams) > stream_count:  # the copies have not waited for a new one
             return self.capture(limits, nodes)
         self._chunks.forget_unused()
@@ -317,62 +313,52 @@ class Baseline:
             changes | encoder.records, encoder.objects, encoder.large, encoder.blobs, encoder.chunk_items
         )
 
-    def _changes(self, node: Node, encoder: Encoder, limits: Limits) -> Record | None:
-        def walk(name: str, encode: Any, *args: Any) -> Any:
-            if limits is not encoding.EACH_STEP or name not in self._too_large:
-                encoder.begin_at(node.value)
-                try:
-                    return encoder.walk(encode, *args)
-                except TooLarge:
-                    self._too_large.add(name)
-            each_step = " in every step" if limits is encoding.EACH_STEP else ""
-            return (STUCK, f"it is too large to be sent{each_step}")
 
-        value, before, name = node.value, node.attributes, node.name
-        now = node.kind.attributes(value, self._around)
-        attributes = {
-            key: item
-            if type(item) in _AS_THEY_ARE
-            else walk(encoding.part_name(name, key), encoder.attribute, name, key, item)
-            for key, item in now.items()
-            if before.get(key, _GONE) is not item
-        }
-        if len(now) - len(attributes) != len(before):
-            attributes |= {key: (DELETED,) for key in before if key not in now}
+def _changes_of(start: dict[str, Record], around: Surroundings, node: Node, encoder: Encoder) -> Record | None:
+    value, before, name = node.value, node.attributes, node.name
+    now = node.kind.attributes(value, around)
+    attributes = {}
+    for key, item in now.items():
+        if before.get(key, GONE) is not item:
+            attributes[key] = item if type(item) in AS_THEY_ARE else encoder.changed(name, value, key, item)
+    if len(now) - len(attributes) != len(before):
+        attributes |= {key: (DELETED,) for key in before if key not in now}
+    items = content = None
+    if node.kind is kinds.ARRAY:
+        if not (node.has_changed or isinstance(value, Tensor)) and node.content and _is_inline(start[name]):
+            node.has_changed = _digest(value) != node.content
+        if node.has_changed:
+            content = encoder.within_limits(name, value, encoder.array, name, value, True)
+    elif node.kind.items(value) is not None:
+        items, content = _changed_items(node, encoder)
+    elif (found := node.kind.content(value)) != node.content:
+        content = [found]
+    if type(items) is tuple or type(content) is tuple:  # a refusal
+        attributes[CONTENT] = items if type(items) is tuple else content
         items = content = None
-        if node.kind is kinds.ARRAY:
-            if not (node.has_changed or isinstance(value, Tensor)) and node.content and self._is_inline(node):
-                node.has_changed = _digest(value) != node.content
-            content = (
-                walk(name, lambda: encoder.array(name, value, is_old=True)) if node.has_changed else None
-            )
-        elif node.kind.items(value) is not None:
-            items, content = self._changed_items(node, encoder, walk)
-        elif (found := node.kind.content(value)) != node.content:
-            content = [found]
-        if refusal := next((part for part in (items, content) if type(part) is tuple), None):
-            attributes[CONTENT], items, content = refusal, None, None
-        return ["", "", attributes, items, content] if attributes or items is not None or content else None
+    return ["", "", attributes, items, content] if attributes or items is not None or content else None
 
-    def _changed_items(self, node: Node, encoder: Encoder, walk: Any) -> tuple[Any, Any]:
-        """Return the items, and True if they are all of a dict's."""
-        if node.sample is not None:
-            now = encoding.sample(node.value)
-            node.has_changed |= now[0] != node.sample[0] or not _identical(now[1:], node.sample[1:])
-            return (
-                (walk(node.name, encoder.items, node.name, node.value), True)
-                if node.has_changed
-                else (None, None)
-            )
-        now, before = kinds.copy_items(node.value), node.items
-        if _identical(now, before):
+
+def _changed_items(node: Node, encoder: Encoder) -> tuple[Any, Any]:
+    """Return the items, and True if they are all of a dict's."""
+    name, value = node.name, node.value
+    if node.sample is not None:
+        now = encoding.sample(value)
+        node.has_changed |= now[0] != node.sample[0] or not _identical(now[1:], node.sample[1:])
+        if not node.has_changed:
             return None, None
-        if isinstance(now, list) or len(now) < len(before) or not all(map(_is_same_key, now, before)):
-            return walk(node.name, encoder.items, node.name, node.value), True
-        changed = (
-            (at, pair) for at, pair in enumerate(now.items()) if before.get(pair[0], _GONE) is not pair[1]
-        )
-        return walk(node.name, encoder.pairs, node.name, changed), None
+        return encoder.within_limits(name, value, encoder.items, name, value), True
+    now, before = kinds.copy_items(value), node.items
+    if _identical(now, before):
+        return None, None
+    if isinstance(now, list) or len(now) < len(before) or not all(map(_is_same_key, now, before)):
+        return encoder.within_limits(name, value, encoder.items, name, value), True
+    changed = ((at, pair) for at, pair in enumerate(now.items()) if before.get(pair[0], GONE) is not pair[1])
+    return encoder.within_limits(name, value, encoder.pairs, name, changed), None
+
+
+def _is_inline(array: Record) -> bool:
+    return bool(array[4][1] == INLINE)
 
 
 def _pairs(held: Any) -> list[tuple[Any, Any]]:

@@ -14,6 +14,7 @@ from gridagent.train.variables import arrays
 _CHUNK_ITEMS = 64
 #: A script may still complete its newest entries.
 _NEWEST_ITEMS = 4
+CHUNKED_ITEMS_MIN = _CHUNK_ITEMS + _NEWEST_ITEMS
 #: In a shorter list, objects keep their identity.
 _RECORDS_MIN = 128
 _TENSOR_BYTES_MAX, _DEPTH_MAX, _IDLE_WALKS_MAX = 256, 4, 8
@@ -41,7 +42,7 @@ class Chunks:
         self, container: Any, items: list[Any], known: Container[int], *, flat_only: bool
     ) -> tuple[list[tuple[int, int, str]], int]:
         """Return the parts that the first `items` are cut into, and how many items those have."""
-        if len(items) < _CHUNK_ITEMS + _NEWEST_ITEMS:
+        if len(items) < CHUNKED_ITEMS_MIN:
             return [], 0
         cached = self._lists.setdefault(id(container), _List(container))
         cached.idle_walks = 0
@@ -64,6 +65,8 @@ class Chunks:
 
     def forget_unused(self) -> None:
         """Count a walk, and drop the lists that the last few have not met."""
+        if not self._lists:
+            return
         for cached in self._lists.values():
             cached.idle_walks += 1
         self._lists = {

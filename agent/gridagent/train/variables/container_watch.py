@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass
-from itertools import chain
-from operator import is_
+from itertools import chain, compress
+from operator import is_, ne
 from typing import Any, Generic, TypeVar
 
 from gridagent.train.variables import interpreter
@@ -14,9 +14,9 @@ _Owner = TypeVar("_Owner", bound=Hashable)
 @dataclass(slots=True)
 class _Watched(Generic[_Owner]):
     owner: _Owner
-    view: Collection[Any]  #: it also keeps the memory of `counter` alive
+    view: Collection[Any]
     seen: list[Any]
-    counter: Any  #: see `interpreter.write_counter`
+    counted: dict[Any, Any] | None  #: see `interpreter.counted_dict`
 
     def has_changed(self) -> bool:
         return len(self.view) != len(self.seen) or not all(map(is_, self.view, self.seen))
@@ -34,42 +34,31 @@ class ContainerWatch(Generic[_Owner]):
 
     def __init__(self, views: Iterable[tuple[_Owner, Collection[Any]]]) -> None:
         self._watch(
-            [_Watched(owner, view, list(view), interpreter.write_counter(view)) for owner, view in views]
+            [_Watched(owner, view, list(view), interpreter.counted_dict(view)) for owner, view in views]
         )
 
     def _watch(self, watched: list[_Watched[_Owner]]) -> None:
         self._watched = watched
-        self._counted = [one for one in watched if one.counter is not None]
-        self._counters = [one.counter for one in self._counted]
-        self._counts = b""  # so the next look compares all: another thread may have written meanwhile
-        others = [one for one in watched if one.counter is None]
+        self._counted = [one for one in watched if one.counted is not None]
+        dicts = [one.counted for one in watched if one.counted is not None]
+        self._read_counts = interpreter.write_counters(dicts)
+        #: So the next look compares all: another thread may have written meanwhile.
+        self._counts = (-1,) * len(dicts)
+        others = [one for one in watched if one.counted is None]
         self._views = [one.view for one in others]
         self._lengths = [len(one.seen) for one in others]
         self._items = [item for one in others for item in one.seen]
 
     def take_changed(self) -> list[_Owner]:
         """Return the owners of the containers that have changed, and stop watching those owners."""
-        if not (any(map(_Watched.has_changed, self._written_dicts())) or self._have_others_changed()):
+        before, self._counts = self._counts, self._read_counts()
+        written = () if self._counts == before else compress(self._counted, map(ne, before, self._counts))
+        if (
+            not any(map(_Watched.has_changed, written))
+            and list(map(len, self._views)) == self._lengths
+            and all(map(is_, chain.from_iterable(self._views), self._items))
+        ):
             return []
         changed = dict.fromkeys(one.owner for one in self._watched if one.has_changed())
         self._watch([one for one in self._watched if one.owner not in changed])
         return list(changed)
-
-    def _written_dicts(self) -> list[_Watched[_Owner]]:
-        before = self._counts
-        self._counts = b"".join(self._counters)
-        if self._counts == before:
-            return []
-        if not before:
-            return self._counted
-        counts = zip(self._counted, _numbers(before), _numbers(self._counts), strict=True)
-        return [one for one, old, new in counts if old != new]
-
-    def _have_others_changed(self) -> bool:
-        if list(map(len, self._views)) != self._lengths:
-            return True
-        return not all(map(is_, chain.from_iterable(self._views), self._items))
-
-
-def _numbers(counts: bytes) -> Iterable[int]:
-    return memoryview(counts).cast("q")

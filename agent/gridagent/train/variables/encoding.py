@@ -22,8 +22,9 @@ from torch.utils.data import Dataset
 
 from gridagent.train.common import device
 from gridagent.train.state.packing import SCALARS
+from gridagent.train.state.tensors import read_memory
 from gridagent.train.variables import arrays, handles, kinds, process, values
-from gridagent.train.variables.chunks import Chunks
+from gridagent.train.variables.chunks import CHUNKED_ITEMS_MIN, Chunks
 from gridagent.train.variables.handle_watch import Descriptor, HiddenChange
 from gridagent.train.variables.kinds import Kind, Leaf, Surroundings
 
@@ -42,7 +43,12 @@ _ITEMS_MAX, _OBJECTS_MAX, _DATASET_ITEMS_MAX = 4096, 512, 64
 _SAMPLES = 32
 _DESCRIPTOR = re.compile(r"(^|_)(fd|fileno|descriptor)$")
 #: Addresses are larger, and counters rarely.
-_ID_MIN = 1 << 40
+ID_MIN = 1 << 40
+#: A record holds any value of these types itself.
+AS_THEY_ARE = frozenset((float, bool, type(None)))
+#: Most of what a step makes anew is of these classes. They are recorded without asking what they may be.
+_COMMON = {list: kinds.INSTANCE, dict: kinds.INSTANCE, Tensor: kinds.ARRAY}
+_COMMON_NAMES = {kind: kinds.name_of(kind) for kind in (*_COMMON, tuple)}
 
 
 @dataclass(frozen=True)
@@ -77,6 +83,7 @@ class Index:
     code: dict[str, Any] = field(default_factory=dict)
     handles: dict[int, Any] = field(default_factory=dict)  #: those of the start-up, by id
     streams: dict[tuple[int, int], Stream] = field(default_factory=dict)  #: the script's, by device and id
+    too_large: set[str] = field(default_factory=set)  #: the variables that have exceeded the limits
 
 
 def part_name(owner: str, attribute: str) -> str:
@@ -86,15 +93,20 @@ def part_name(owner: str, attribute: str) -> str:
 
 def item_name(owner: str, key: Any, index: int) -> str:
     """Return the name of an item. A key that is an object or an address differs between processes."""
-    is_stable = type(key) is str or (type(key) is int and abs(key) < _ID_MIN)
+    is_stable = type(key) is str or (type(key) is int and abs(key) < ID_MIN)
     return f"{owner}[{key!a:.60}]" if is_stable else f"{owner}[#{index}]"
+
+
+def sampled(count: int) -> slice:
+    """Return the items of a long list that its `sample` has."""
+    return slice(-1, None, -max(1, count // _SAMPLES))
 
 
 def sample(container: Any) -> list[Any]:
     """Return the length and a few values of a large container."""
     count, base = kinds.count_items(container), kinds.container_class(type(container))
     if base is list:
-        return [count, *list.__getitem__(container, slice(-1, None, -max(1, count // _SAMPLES)))]
+        return [count, *list.__getitem__(container, sampled(count))]
     ends = (
         (base.values(container) if issubclass(base, dict) else container) if base is not set and count else ()
     )
@@ -145,15 +157,35 @@ class Encoder:
             raise
         return encoded
 
-    def begin_at(self, value: Any) -> None:
-        """Note the object of the baseline whose changes are encoded next."""
-        self._in_dataset = issubclass(type(value), Dataset)
+    def within_limits(self, name: str, owner: Any, encode: Any, *args: Any) -> Any:
+        """Like `walk`, for a change in `owner`, an object of the baseline. What is too large is `STUCK`."""
+        if self._limits is not EACH_STEP or name not in self._index.too_large:
+            self._in_dataset = issubclass(type(owner), Dataset)
+            try:
+                return self.walk(encode, *args)
+            except TooLarge:
+                self._index.too_large.add(name)
+        each_step = " in every step" if self._limits is EACH_STEP else ""
+        return (STUCK, f"it is too large to be sent{each_step}")
+
+    def changed(self, owner_name: str, owner: Any, key: str, value: Any) -> Any:
+        """Encode the new value of an attribute of one of the baseline's objects."""
+        name = f"{owner_name}.{key}" if owner_name and key else owner_name or key
+        return self.within_limits(name, owner, self.value, value, name)
 
     def _record_next(self) -> None:
         name, value, kind, self._in_dataset = self._queue.popleft()
-        self._in_dataset |= issubclass(type(value), Dataset)
-        self._index.classes.setdefault(kinds.name_of(type(value)), type(value))
-        self.records[name] = self.record(name, value, kind)
+        own = type(value)
+        if own not in _COMMON or self._is_start or kind is not _COMMON[own] or (own is Tensor and vars(value)):
+            self._in_dataset |= issubclass(own, Dataset)
+            self._index.classes.setdefault(kinds.name_of(own), own)
+            self.records[name] = self.record(name, value, kind)
+            return
+        self._index.classes.setdefault(type_name := _COMMON_NAMES[own], own)
+        if own is Tensor:
+            self.records[name] = [kind.tag, type_name, {}, None, self.array(name, value)]
+        else:
+            self.records[name] = [kind.tag, type_name, {}, self.items(name, value), None]
 
     def record(self, name: str, value: Any, kind: Kind) -> Record:
         """Describe a whole object."""
@@ -189,7 +221,11 @@ class Encoder:
 
     def items(self, name: str, container: Any) -> Any:
         """Encode all that a container holds."""
-        items = kinds.copy_items(container)
+        if type(container) is list and len(container) < CHUNKED_ITEMS_MIN:
+            if AS_THEY_ARE.issuperset(map(type, items := container.copy())) and len(items) <= self._values_left:
+                self._values_left -= len(items)
+                return items
+        items = container.copy() if type(container) is dict else kinds.copy_items(container)
         if isinstance(items, dict):
             return self.pairs(name, enumerate(items.items()))
         encoded, done = self._chunks.split(container, items, self._index.names, flat_only=self._is_start)
@@ -224,11 +260,20 @@ class Encoder:
             raise TooLarge
         kind = type(value)
         if kind in SCALARS and values.is_native(value):
-            return (ID, found) if kind is int and value > _ID_MIN and (found := self._name(value)) else value
-        if found := self._name(id(value)):
-            return found
-        if id(value) in self._around.registered.left_alone:
+            return (ID, found) if kind is int and value > ID_MIN and (found := self._name(value)) else value
+        address, registered = id(value), self._around.registered
+        if address in registered.names or address in self._index.names or address in self._names:
+            if found := self._name(address):
+                return found
+        if address in registered.left_alone:
             return (KEPT,)
+        if kind is list or (kind is dict and "__builtins__" not in value):
+            return self._new_node(value, name, kinds.INSTANCE)
+        if kind is Tensor and not self._is_start and (at := arrays.address_if_tiny(value)):
+            return (KEPT,) if at in registered.moved_memory else self._new_node(value, name, kinds.ARRAY)
+        if kind is tuple and not value:
+            self._index.classes.setdefault(_COMMON_NAMES[tuple], tuple)
+            return (TUPLE, _COMMON_NAMES[tuple])
         return values.encode(value) or self._composite(value, name) or self._object(value, name)
 
     def _name(self, address: int) -> tuple[str, str] | None:
@@ -279,12 +324,14 @@ class Encoder:
             return (STUCK, f"such a {type(value).__name__} cannot be sent")
         if kind is kinds.ARRAY and (refused := self._refuse_array(value)):
             return refused
+        return self._new_node(value, kind.own_name(value) or name, kind)
+
+    def _new_node(self, value: Any, name: str, kind: Kind) -> tuple[Any, ...]:
         self._objects_left -= 1
         if self._objects_left < 0 and not self._is_start:
             raise TooLarge
         if self._objects_left < 0:
             return (STUCK, "the script has too many objects to follow them all")
-        name = kind.own_name(value) or name
         while name in self._index.taken or name in self.objects:
             name += "'"
         self._names[id(value)], self.objects[name] = name, value
@@ -331,8 +378,19 @@ class Encoder:
             return self._cannot_move("it is too large to be checked in every step")
         return None
 
-    def array(self, name: str, value: Any, *, is_old: bool = False) -> list[Any]:
+    def array(self, name: str, value: Any, is_old: bool = False) -> list[Any]:
         """Encode an array's content. `is_old`: it is of the baseline, and changes in place."""
+        if type(value) is Tensor and not self._is_start and (at := arrays.address_if_tiny(value)):
+            size_bytes, storage = value.nbytes, value.untyped_storage().data_ptr()
+            may_be_view = not is_old and (storage in self._index.owners or storage in self._owners)
+            if size_bytes <= self._bytes_left and not may_be_view:
+                self._bytes_left -= size_bytes
+                if not is_old:
+                    self._owners[storage] = (NODE, name), value
+                needs_gradient = value.requires_grad and value.grad_fn is None
+                dtype = arrays.USUAL_DTYPES[value.dtype]
+                described = ("tensor", dtype, tuple(value.shape), (), False, needs_gradient)
+                return [described, INLINE, read_memory(at, size_bytes)]
         data = arrays.memory(value)
         if data is None:
             raise TooLarge

@@ -8,8 +8,9 @@ import functools
 import gc
 import inspect
 import itertools
+import operator
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -113,15 +114,28 @@ def _word(owner: object, offset_bytes: int) -> ctypes.c_ssize_t:
     return ctypes.c_ssize_t.from_address(id(owner) + offset_bytes)
 
 
-def write_counter(view: object) -> ctypes.c_ssize_t | None:
-    """Return a live number that changes with the dict behind a view; None if there is no such number.
-
-    The number is part of the dict, so the caller must keep the view for as long as it reads the number.
-    """
-    if type(view) not in _DICT_VIEWS or sys.version_info >= (3, 13) or not is_supported():
+def counted_dict(view: object) -> dict[Any, Any] | None:
+    """Return a dict, or the one behind a view, if `write_counters` works for it."""
+    if sys.version_info >= (3, 13) or not is_supported():
         return None
-    (mapping,) = gc.get_referents(view)
-    return _word(mapping, _DICT_VERSION_BYTES)
+    if type(view) in _DICT_VIEWS:
+        (view,) = gc.get_referents(view)
+        return view if isinstance(view, dict) else None
+    return view if type(view) is dict else None
+
+
+def write_counters(dicts: Sequence[dict[Any, Any]]) -> Callable[[], tuple[int, ...]]:
+    """Return a function that reads, for each `counted_dict`, a number that changes with it.
+
+    The numbers are part of the dicts, so the caller must keep those for as long as it calls the function.
+    """
+    addresses = [id(one) + _DICT_VERSION_BYTES for one in dicts]
+    if len(addresses) < 2:  # `itemgetter` would give no tuple
+        return lambda: tuple(ctypes.c_ssize_t.from_address(address).value for address in addresses)
+    first = min(addresses)
+    span = (ctypes.c_char * (max(addresses) + _WORD_BYTES - first)).from_address(first)
+    pick = operator.itemgetter(*((address - first) // _WORD_BYTES for address in addresses))
+    return functools.partial(pick, memoryview(span).cast("B").cast("q"))
 
 
 def has_position(iterator: Any) -> bool:

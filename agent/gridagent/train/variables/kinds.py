@@ -39,6 +39,7 @@ from gridagent.train.variables.scopes import LOOP, Scope, Stack, UnreadableLoop,
 #: How the name of an attribute begins that cannot be set, such as an object's class.
 FIXED = "("
 _CONTAINERS: tuple[type, ...] = (dict, list, set, deque)
+MAPPINGS = (dict, OrderedDict, defaultdict)
 _PLAIN_LIBRARY_CLASSES = (types.SimpleNamespace, Namespace, UserDict, UserList, ChainMap)
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training", "_modules", "_parameters", "_buffers"}
 #: Set by torch, schedulers and scalers, or moved by `rank/inventory.py`.
@@ -194,6 +195,8 @@ class Instance(Kind):
         if _slots(kind) or (issubclass(kind, _CONTAINERS) and not _iterates_plainly(kind)):
             return None
         found: list[Collection[Any]] = [] if attributes is None else [attributes.values()]
+        if issubclass(kind, OrderedDict):  # the views of `dict` do not show its order
+            return [*found, OrderedDict.keys(value), OrderedDict.values(value)]
         if issubclass(kind, dict):
             return [*found, dict.keys(value), dict.values(value)]
         return [*found, value] if issubclass(kind, _CONTAINERS) else found
@@ -231,9 +234,9 @@ class Wrapper(Instance):
 
 
 def _iterates_plainly(kind: type[Any]) -> bool:
-    """`dict.values` does not show an OrderedDict's order, and a list's own `__iter__` may do anything."""
+    """A list's own `__iter__` may do anything."""
     if issubclass(kind, dict):
-        return not issubclass(kind, OrderedDict)
+        return kind is OrderedDict or not issubclass(kind, OrderedDict)
     return all(getattr(kind, name) is getattr(_base_of(kind), name) for name in ("__iter__", "__len__"))
 
 
@@ -758,6 +761,13 @@ def has_hidden_position(kind: type) -> bool:
         _base_of(kind) is object and package not in ("torch", "torchdata") and not process.is_handle(kind)
     )
     return hasattr(kind, "__next__") and (not (is_file or is_plain) or kind.__name__ == "UnreadableLoop")
+
+
+def shows_by_name(value: Any, kind: Kind) -> bool:
+    """Return whether its attributes are all in its `__dict__`, and their names alone decide which count."""
+    own = type(value)
+    is_plain = kind in (INSTANCE, OPTIMIZER) or own is nn.parallel.DistributedDataParallel
+    return is_plain and not (_slots(own) or issubclass(own, DataLoader)) and type(_dict_of(value)) is dict
 
 
 def is_fixed(name: str) -> bool:

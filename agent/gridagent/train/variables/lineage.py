@@ -111,27 +111,24 @@ class Lineage:
                 if key not in changed:
                     self._inherited[node.name, key] = item
 
-    def inherited_in(self, changes: Mapping[str, Record]) -> Inherited:
-        """Return the entries of these changes that only differ between the start-ups of two processes."""
-        return _still_in(changes, self._inherited)
+    def marks_in(self, changes: Mapping[str, Record]) -> tuple[Inherited, Inherited]:
+        """Return two sets of entries of these changes.
 
-    def of_first_step_in(self, changes: Mapping[str, Record]) -> Inherited:
-        """Return the entries of these changes that are as this process's first step has left them."""
-        return _still_in(changes, self._of_first_step)
+        The first only differ between the start-ups of two processes. The second are as this process's first
+        step has left them.
+        """
+        marks: tuple[Inherited, Inherited] = {}, {}
+        for found, values in (marks[0], self._inherited), (marks[1], self._of_first_step):
+            for (name, key), value in values.items():
+                if name in changes and changes[name][2].get(key, _ABSENT) == value:
+                    found.setdefault(name, []).append(key)
+        return marks
 
     def put_own_first_step(self, changes: Mapping[str, Record], of_first_step: Inherited) -> None:
         """Keep this process's values for such entries. With other ranks or arguments, they rightly differ."""
         for (name, key), value in self._of_first_step.items():
             if key in of_first_step.get(name, ()):
                 changes[name][2][key] = value
-
-
-def _still_in(changes: Mapping[str, Record], values: Mapping[tuple[str, str], Any]) -> Inherited:
-    found: Inherited = {}
-    for (name, key), value in values.items():
-        if name in changes and changes[name][2].get(key, _ABSENT) == value:
-            found.setdefault(name, []).append(key)
-    return found
 
 
 def move_to_start(inherited: Inherited, changes: Mapping[str, Record], start: Mapping[str, Record]) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from gridagent.train.state.packing import SCALARS
 from gridagent.train.variables import interpreter
-from gridagent.train.variables.bytecode import Loop, is_in_loop, position_in
+from gridagent.train.variables.bytecode import Loop, Position, is_in_loop, position_in
 from gridagent.train.variables.process import PROGRESS_BARS, is_script, package_of
 
 #: How the name of a loop's iterator begins. No variable's name has a space.
@@ -42,12 +42,16 @@ class UnreadableLoop:
         raise StopIteration
 
 
-def frame_slots(frame: FrameType, *, loops_only: bool = False) -> dict[str, Any]:
+def frame_slots(
+    frame: FrameType, position: Position | None = None, *, loops_only: bool = False
+) -> dict[str, Any]:
     """Return a frame's loops, and its variables except objects that it will not read again."""
-    dead, loops = position_in(frame.f_code, frame.f_lasti)
+    dead, loops = position or position_in(frame.f_code, frame.f_lasti)
     is_function = frame.f_code.co_flags & inspect.CO_OPTIMIZED and not loops_only
-    variables = interpreter.variables_of(frame) if is_function else {}
-    found = {name: value for name, value in variables.items() if name not in dead or type(value) in SCALARS}
+    found = interpreter.variables_of(frame) if is_function else {}
+    for name in dead.intersection(found):
+        if type(found[name]) not in SCALARS:
+            del found[name]
     for loop in loops:
         iterator = interpreter.iterator_of(frame, loop) if interpreter.is_supported() else UnreadableLoop()
         name, line_name, line = _loop_names(frame.f_code.co_filename, loop)
@@ -65,9 +69,10 @@ class Frame(Scope):
     """The running call of one of the script's functions, or of the script itself."""
 
     frame: FrameType | None = None
+    position: Position | None = None
 
     def read(self) -> dict[str, Any]:
-        return frame_slots(self.frame) if self.frame else {}
+        return frame_slots(self.frame, self.position) if self.frame else {}
 
     def write(self, values: Mapping[str, Any]) -> None:
         assert self.frame is not None
@@ -82,6 +87,12 @@ class Stack:
         self.dead: dict[int, frozenset[str]] = {}  #: by the id of a running module's globals
         self._frames: dict[str, Frame] = {}
         self._libraries: dict[int, dict[str, Any]] = {}  #: the globals of other modules, by id
+        self._scripts: dict[int, dict[str, Any]] = {}
+        #: Where the frames were at the last `enter`, and what followed from that.
+        self._places: list[tuple[CodeType, int, int]] = []
+        self._scopes: list[Frame] = []
+        self._found: dict[str, Any] = {}
+        self._dead: dict[int, frozenset[str]] = {}
 
     def is_script(self, namespace: Mapping[str, Any]) -> bool:
         return is_script(namespace) or package_of(namespace.get("__name__")) in self.packages
@@ -94,30 +105,44 @@ class Stack:
 
     def enter(self) -> dict[str, Any]:
         """Return the frames and their modules. Call `leave` afterwards: a frame holds a step's tensors."""
-        found: dict[str, Any] = {}
-        for frame in reversed(self._script_frames()):
-            code, module = frame.f_code, str(frame.f_globals.get("__name__"))
-            if not code.co_flags & inspect.CO_OPTIMIZED:
-                self.dead[id(frame.f_globals)] = position_in(code, frame.f_lasti).dead
-            name = f"{code.co_qualname}()"
-            while name in found:
-                name += "'"
-            found[name] = scope = self._frames.setdefault(name, Frame())
-            scope.frame = frame
-            found.setdefault(module, frame.f_globals)
-        return found
-
-    def _script_frames(self) -> list[FrameType]:
-        """Each slot walks the stack, most of which is a library's. So each module is judged only once."""
-        found = []
-        for frame in _callers():
+        frames, places = [], []
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None:  # each slot walks the stack, so each module is judged only once
             namespace = frame.f_globals
-            if self._libraries.get(id(namespace)) is not namespace:
-                if self.is_script(namespace):
-                    found.append(frame)
+            if (address := id(namespace)) not in self._libraries:
+                if address in self._scripts or self.is_script(namespace):
+                    self._scripts[address] = namespace
+                    frames.append(frame)
+                    places.append((frame.f_code, frame.f_lasti, address))
                 else:
-                    self._libraries[id(namespace)] = namespace
-        return found
+                    self._libraries[address] = namespace
+            if _is_first(frame):
+                break
+            frame = frame.f_back
+        if places != self._places:
+            self._name(frames)
+            self._places = places
+        for scope, frame in zip(self._scopes, frames, strict=True):
+            scope.frame = frame
+        self.dead = self._dead
+        return self._found
+
+    def _name(self, frames: list[FrameType]) -> None:
+        self._places = []
+        self._scopes = []
+        self._found = {}
+        self._dead = {}
+        for frame in reversed(frames):
+            code, module = frame.f_code, str(frame.f_globals.get("__name__"))
+            name = f"{code.co_qualname}()"
+            while name in self._found:
+                name += "'"
+            self._found[name] = scope = self._frames.setdefault(name, Frame())
+            scope.position = position_in(code, frame.f_lasti)
+            if not code.co_flags & inspect.CO_OPTIMIZED:
+                self._dead[id(frame.f_globals)] = scope.position.dead
+            self._scopes.insert(0, scope)
+            self._found.setdefault(module, frame.f_globals)
 
     def library_loops(self) -> list[str]:
         """Return the file and line of each loop of a library that has called the script back."""
@@ -146,10 +171,14 @@ def _callers() -> list[FrameType]:
     frame = sys._getframe(1).f_back  # the caller's own would hold this list, and never be freed
     while frame is not None:
         found.append(frame)
-        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
+        if _is_first(frame):
             break
         frame = frame.f_back
     return found
+
+
+def _is_first(frame: FrameType) -> bool:
+    return frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__"
 
 
 class WorkingDirectory(Scope):

@@ -1,6 +1,5 @@
 """The settings of torch that a script may change as it trains, such as the precision of a last phase."""
 
-import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -12,8 +11,8 @@ _CUDNN: Any = torch.backends.cudnn
 #: Name -> what reads it, and what sets it.
 _SETTINGS: dict[str, tuple[Callable[[], Any], Callable[[Any], None]]] = {
     "default_dtype": (torch.get_default_dtype, torch.set_default_dtype),
-    "matmul_precision": (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
-    "cudnn_tf32": (lambda: _CUDNN.allow_tf32, lambda value: setattr(_CUDNN, "allow_tf32", value)),
+    "matmul_precision": (torch._C._get_float32_matmul_precision, torch.set_float32_matmul_precision),
+    "cudnn_tf32": (torch._C._get_cudnn_allow_tf32, lambda value: setattr(_CUDNN, "allow_tf32", value)),
     "deterministic": (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
 }
 
@@ -27,6 +26,8 @@ class TorchSettings(Scope):
 
     def read(self) -> dict[str, Any]:
         now = _read()
+        if not self._last and now == self._first:
+            return {}
         changed = {
             name: now[name] for name in now if name in self._last or now[name] != self._first.get(name)
         }
@@ -42,6 +43,8 @@ class TorchSettings(Scope):
 def _read() -> dict[str, Any]:
     found = {}
     for name, (read, _) in _SETTINGS.items():
-        with contextlib.suppress(RuntimeError):  # torch refuses once a script has used `fp32_precision`
+        try:
             found[name] = read()
+        except RuntimeError:  # torch refuses once a script has used `fp32_precision`
+            continue
     return found

@@ -129,17 +129,15 @@ class Variables:
         self._walk(note)
         self._baseline = None
 
-    def in_scope(self) -> dict[str, Any]:
+    def in_scope(self, only: str | None = None) -> dict[str, Any]:
         """Return the variables of the script's running functions and of their modules, by scope."""
-        stack = self._around.stack
+        stack, found = self._around.stack, {}
         try:
-            scopes = stack.enter() if self._follows_script else {}
-            return {
-                name: (kinds.VALUES if isinstance(scope, Scope) else kinds.GLOBALS).attributes(
-                    scope, self._around
-                )
-                for name, scope in scopes.items()
-            }
+            for name, scope in stack.enter().items() if self._follows_script else ():
+                if only is None or name == only:
+                    kind = kinds.VALUES if isinstance(scope, Scope) else kinds.GLOBALS
+                    found[name] = kind.attributes(scope, self._around)
+            return found
         finally:
             stack.leave()
 
@@ -287,6 +285,22 @@ class Variables:
         """Save them. Without `whole`, leave out what would cost too much in every step."""
         return self._walk(lambda baseline: baseline.capture(encoding.WHOLE if whole else encoding.EACH_STEP))
 
+    def send_whole(self) -> tuple[Sent, bytes, dict[str, Tensor]]:
+        """Like `send` of a whole `capture`, for each step. The blob `Sent.start` and the large tensors come apart."""
+        baseline, stack = self._baseline, self._around.stack
+        if baseline is None:
+            snapshot = self.capture(whole=True)
+        else:
+            try:
+                self._root.frames = stack.enter() if self._follows_script else {}
+                snapshot = baseline.capture(encoding.WHOLE, by_plan=True)
+            except Exception:  # the usual way reports it
+                snapshot = self.capture(whole=True)
+            finally:
+                stack.leave()
+        sent = self.send(snapshot)
+        return sent, sent.blobs.pop(sent.start, b""), snapshot.large
+
     def restore(self, snapshot: Snapshot) -> None:
         """Go back to a snapshot. Large tensors stay as they are."""
         if snapshot.failure:
@@ -332,8 +346,7 @@ class Variables:
         digest, start = self._baseline.start()
         sums = {name: checksum(tensor) for name, tensor in snapshot.large.items()} if with_sums else {}
         blobs = {**snapshot.blobs, digest: start}
-        inherited = self._lineage.inherited_in(snapshot.changes)
-        of_first_step = self._lineage.of_first_step_in(snapshot.changes)
+        inherited, of_first_step = self._lineage.marks_in(snapshot.changes)
         changes = encode(snapshot.changes)
         return Sent(digest, changes, blobs, sums, changes_only, inherited, of_first_step, _ranks())
 
