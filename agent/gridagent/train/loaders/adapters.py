@@ -21,12 +21,10 @@ from gridagent.train.common.costs import GUARD_TIME
 from gridagent.train.loaders import sampler_state, worker_rng
 from gridagent.train.loaders.batch import Sample
 from gridagent.train.loaders.full_size import sharding_of
-from gridagent.train.loaders.parts import EPOCH_NAMES, parts_of
+from gridagent.train.loaders.known_settings import PASSES, KnownSettings, epochs_in, generators_in
+from gridagent.train.loaders.parts import parts_of
 from gridagent.train.state.rng import Rng
-from gridagent.train.state.tensors import read_memory
 
-#: Fabric's loader counts its passes, and gives its sampler that as the epoch.
-_PASSES = "_num_iter_calls"
 _COUNTERS_MAX = 4
 #: Up to this many batches are read rather than jumped over.
 _NEAR_BATCHES = 16
@@ -68,27 +66,13 @@ def unwrapped(loader: Any) -> Any:
 
 
 def _epochs(roots: Iterable[Any]) -> dict[str, int]:
-    """Return what `set_epoch` was last called with, for each part that keeps it under a usual name."""
-    return _epochs_in(parts_of(roots))
-
-
-def _epochs_in(parts: Iterable[tuple[str, Any]]) -> dict[str, int]:
-    found = {}
-    for path, part in parts:
-        if _PASSES in getattr(part, "__dict__", ()):
-            found[path] = vars(part)[_PASSES]
-        elif hasattr(type(part), "set_epoch"):
-            for name in EPOCH_NAMES:
-                if isinstance(epoch := getattr(part, name, None), int):
-                    found[path] = epoch
-                    break
-    return found
+    return epochs_in(parts_of(roots))
 
 
 def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
     for path, part in parts_of(roots):
-        if path in epochs and _PASSES in getattr(part, "__dict__", ()):
-            vars(part)[_PASSES] = epochs[path]
+        if path in epochs and PASSES in getattr(part, "__dict__", ()):
+            vars(part)[PASSES] = epochs[path]
         elif path in epochs:
             part.set_epoch(epochs[path])
 
@@ -128,30 +112,12 @@ def reads_same_shard(own: Any, other: Any, world_size: int) -> bool:
 
 def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
     """Return the generators of these loaders and of their samplers, by path."""
-    return _generators_in(parts_of(roots))
-
-
-def _generators_in(parts: Iterable[tuple[str, Any]]) -> dict[str, torch.Generator]:
-    found = {}
-    for path, part in parts:
-        generator = getattr(part, "__dict__", {}).get("generator")
-        if generator is not None and isinstance(generator, torch.Generator):
-            found[path] = generator
-    return found
+    return generators_in(parts_of(roots))
 
 
 def with_samplers(settings: dict[str, Any], samplers: dict[str, bytes]) -> dict[str, Any]:
     """Add values of `sampler_state` to a `LoaderSettings` state. Most loaders have none."""
     return {**settings, "samplers": samplers} if samplers else settings
-
-
-def _settings_of(loaders: list[Any]) -> dict[str, Any]:
-    parts = list(parts_of(loaders))
-    states = {}
-    for path, generator in _generators_in(parts).items():
-        state = generator.get_state()
-        states[path] = read_memory(state.data_ptr(), state.nbytes)
-    return {"epochs": _epochs_in(parts), "generators": states}
 
 
 class LoaderWithEpochs:
@@ -178,9 +144,10 @@ class LoaderSettings:
 
     def __init__(self, loaders: list[Any]) -> None:
         self._loaders = loaders
+        self._known = KnownSettings()
 
     def state_dict(self) -> dict[str, Any]:
-        return _settings_of(self._loaders)
+        return self._known.read(self._loaders)
 
     def load_state_dict(self, settings: dict[str, Any]) -> None:
         _set_epochs(self._loaders, settings["epochs"])
@@ -206,6 +173,7 @@ class ReplayedLoader:
         self.last: Any = None  #: the most recent batch
         self._iterator: Iterator[Any] | None = None
         self._restored = False
+        self._known = KnownSettings()
         #: Replaced as a whole, so that another thread can read it.
         self._position: dict[str, Any] = {"batches": -1}
         self._ranks = int(os.environ["WORLD_SIZE"]) if read_sizes(os.environ) else 0
@@ -223,6 +191,7 @@ class ReplayedLoader:
     def close(self) -> None:
         """End the iteration."""
         self._iterator, self._restored, self._position = None, False, {"batches": -1}
+        self._known = KnownSettings()  # the script may let go of this loader's data
 
     # Iteration.
 
@@ -282,7 +251,7 @@ class ReplayedLoader:
         """Return the position. Safe in any thread."""
         position = self._position
         digest = position["digest"].digest if position["batches"] > 0 else ""
-        now = _settings_of(roots := self.roots())
+        now = self._known.read(roots := self.roots())
         opened, first = position.get("opened", {}), position.get("first", {})
         if paths := [*opened.get("samplers", ()), *first.get("samplers", ())]:
             now = with_samplers(now, sampler_state.read_small(roots, paths))
@@ -421,7 +390,7 @@ class ReplayedLoader:
             attributes["batch_sampler"] = sampler
 
     def _settings(self) -> dict[str, Any]:
-        return _settings_of(self.roots())
+        return self._known.read(self.roots())
 
     def _apply(self, settings: dict[str, Any]) -> None:
         LoaderSettings(self.roots()).load_state_dict(settings)

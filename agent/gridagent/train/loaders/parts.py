@@ -1,7 +1,6 @@
 """Walk from a data loader to its samplers and its dataset."""
 
 from collections.abc import Iterable, Iterator
-from itertools import count
 from typing import Any
 
 PARTS = ("base_dataloader", "_dataloader", "batch_sampler", "sampler", "data_sampler", "dataset")
@@ -11,8 +10,7 @@ _DEPTH_MAX = 6
 
 def parts_of(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
     """Yield loaders and their samplers and datasets by path, outer ones first."""
-    level = list(zip(map(str, count()), roots, strict=False))
-    seen = set()
+    level, seen = [(str(index), root) for index, root in enumerate(roots)], set()
     for _ in range(_DEPTH_MAX):
         below = []
         for path, part in level:
@@ -20,9 +18,7 @@ def parts_of(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
                 seen.add(id(part))
                 yield path, part
                 inside = getattr(part, "__dict__", {})
-                for key in filter(inside.__contains__, PARTS):
-                    if inside[key] is not None:
-                        below.append((f"{path}.{key}", inside[key]))
+                below += [(f"{path}.{key}", inside[key]) for key in PARTS if inside.get(key) is not None]
         if not below:
             return
         level = below

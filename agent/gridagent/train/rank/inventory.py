@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import chain
+from itertools import chain, starmap
 from types import SimpleNamespace
 from typing import Any
 
@@ -77,7 +77,10 @@ FILE_ENDS = "session.file_ends"
 ATTRIBUTES = "#attributes"
 #: Begins the tuple that stands for a wrapper among an optimizer's packed values.
 _WRAPPER = "tensor subclass"
+_NO_TENSORS = SCALARS | {tuple, list}
 _PLAIN_TENSORS = frozenset((Tensor, nn.Parameter))
+#: What `tree_entries` takes: a name, a category and a value.
+Tree = tuple[str, str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,35 +296,25 @@ class RankState:
         for name, optimizer in self.optimizers.items():
             tensors, states = optimizer_state_entries(name, optimizer)
             entries += tensors
-            entries += optimizer_settings_entries(name, optimizer, states, self.changed_members(name))
-        entries += self.tree_entries()
+            tensors, trees = optimizer_settings(name, optimizer, states, self.changed_members(name))
+            entries += chain(tensors, *starmap(tree_entries, trees))
+        for name, tree in self.trees.items():
+            entries += object_entries(name, tree)
         if variables:
             snapshot = self.variables.capture(whole=True)
             entries += variable_entries(self.variables.send(snapshot), snapshot.large)
-        entries += self.position_entries(loaders=loaders)
+        if self.shares.ended:
+            entries.append(StateEntry(SHARES, "other", pack_shares(self.shares.ended)))
+        if loaders:
+            for name, loader in self.loaders.items():
+                entries += tree_entries(name, "other", loader.state_dict())
         entries += self.rng_entries()  # last: reading a loader's state may draw random numbers
         return entries
 
-    def tree_entries(self) -> list[StateEntry]:
-        """Return the part of the `inventory` that is in `trees`."""
-        entries: list[StateEntry] = []
-        for name, tree in self.trees.items():
-            entries += object_entries(name, tree)
-        return entries
-
-    def position_entries(self, *, loaders: bool = True) -> list[StateEntry]:
-        """Return the part of the `inventory` that tells how far the data has been read."""
-        entries: list[StateEntry] = []
-        if self.shares.ended:
-            entries.append(StateEntry(SHARES, "other", pack_shares(self.shares.ended)))
-        for name, loader in self.loaders.items() if loaders else ():
-            entries += tree_entries(name, "other", loader.state_dict())
-        return entries
-
-    def followed_entries(self) -> list[StateEntry]:
+    def followed_trees(self) -> list[Tree]:
         """Like `fingerprint_entries`, but cheap: see `Fingerprinter.take_followed`."""
         encoded = self.checks.take_followed(self._root_named)
-        return tree_entries(FINGERPRINT, "other", encoded) if encoded else []
+        return [(FINGERPRINT, "other", encoded)] if encoded else []
 
     def _root_named(self, name: str) -> Any:
         """Return one of the roots of `_subject`; None if there is no such."""
@@ -603,7 +596,11 @@ def extra_state_entries(name: str, children: Iterable[tuple[str, nn.Module]]) ->
 
 def object_entries(name: str, tree: Any) -> list[StateEntry]:
     """Return the entries of a registered dict or state_dict. The variables have what `pack` refuses."""
-    state = tree if isinstance(tree, dict) else tree.state_dict()
+    return packed_object(name, tree if isinstance(tree, dict) else tree.state_dict())
+
+
+def packed_object(name: str, state: Any) -> list[StateEntry]:
+    """Like `object_entries`, for a state that has been read."""
     try:
         return tree_entries(name, "other", state)
     except StateError:
@@ -728,18 +725,18 @@ def optimizer_state_entries(
     return entries, states
 
 
-def optimizer_settings_entries(
+def optimizer_settings(
     name: str, optimizer: torch.optim.Optimizer, states: Any, members: list[list[int | str]]
-) -> list[StateEntry]:
-    """Return an optimizer's other entries. `states` is the tree from `optimizer_state_entries`."""
+) -> tuple[list[StateEntry], list[Tree]]:
+    """Return the tensors among its settings, and its trees. `states`: from `optimizer_state_entries`."""
     entries: list[StateEntry] = []
     groups: list[dict[str, Any]] = []
     for number, group in enumerate(optimizer.param_groups):
         settings = dict(group)
         settings.pop("params", None)
         settings.pop("param_names", None)
-        for key, value in settings.items():
-            if type(value) not in SCALARS and isinstance(value, Tensor):
+        for key, value in () if _NO_TENSORS.issuperset(map(type, settings.values())) else settings.items():
+            if isinstance(value, Tensor):
                 path = f"{name}/group{number}/{key}"
                 entries.append(StateEntry(path, "optimizer", plain(value, path)))
                 settings[key] = ("tensor",)
@@ -750,8 +747,8 @@ def optimizer_settings_entries(
     scalars: dict[str, Any] = {"state": states, "groups": groups, "shared": shared}
     scalars |= {"zeroed": indices} if (indices := zeroed(optimizer)) else {}
     scalars |= {"members": members} if members else {}
-    entries += tree_entries(f"{name}#scalars", "optimizer", scalars)
-    return entries + tree_entries(f"{name}#further", "optimizer", extra_state(optimizer))
+    further = extra_state(optimizer)
+    return entries, [(f"{name}#scalars", "optimizer", scalars), (f"{name}#further", "optimizer", further)]
 
 
 def _reference(name: str, value: Tensor) -> tuple[Any, ...]:

@@ -8,46 +8,32 @@ from typing import Any
 import msgspec
 from torch import Tensor, nn
 
+from gridagent.train.loaders.adapters import ReplayedLoader
 from gridagent.train.rank.inventory import (
     VARIABLES,
     RankState,
     StateEntry,
+    Tree,
     extra_state_entries,
-    optimizer_settings_entries,
+    optimizer_settings,
     optimizer_state_entries,
     rng_entries_of,
-    tree_entries,
 )
+from gridagent.train.rank.raw_trees import START, STATES, RawTrees, completed
 from gridagent.train.rank.tables import StructureChanged as StructureChanged
 from gridagent.train.rank.tables import Tables
 from gridagent.train.state.modules import unwrap, with_extra_state
-from gridagent.train.state.optimizers import indexed
-from gridagent.train.state.packing import Prepacked, repacked_first
+from gridagent.train.state.optimizers import has_stock_state_dict, indexed
+from gridagent.train.state.packing import pack
 from gridagent.train.state.rng import Rng
+from gridagent.train.state.shares import SHARES, pack_shares
 from gridagent.train.state.tensors import is_wrapper, shard_of
-from gridagent.train.variables.variables import Sent
 
-#: The entry with the variables' baseline, which is large and never changes. `completed` puts it back.
-_START = f"{VARIABLES} (start)"
 _PLAIN_TYPES = frozenset((Tensor, nn.Parameter))
+#: The `state_dict` of their classes runs none of the script's code, so it draws no random numbers.
+_TRUSTED_MODULES = ("builtins", "gridagent.train.frameworks.", "torch.optim.lr_scheduler")
 _shape, _dtype, _requires_grad = attrgetter("shape"), attrgetter("dtype"), attrgetter("requires_grad")
 _encode = msgspec.msgpack.Encoder().encode
-
-
-def completed(entries: dict[str, StateEntry]) -> dict[str, StateEntry]:
-    """Turn the entries of `read_for_slot` into the usual ones. Raises `ValueError` and `msgspec.MsgspecError`."""
-    if (start := entries.pop(_START, None)) is None:
-        return entries
-    if VARIABLES not in entries or not isinstance(blob := start.data, bytes):
-        raise ValueError("its variables are missing")
-
-    def with_start(encoded: bytes) -> bytes:
-        sent = msgspec.msgpack.decode(encoded, type=Sent)
-        sent.blobs[sent.start] = blob
-        return _encode(sent)
-
-    entries[VARIABLES] = StateEntry(VARIABLES, "other", repacked_first(entries[VARIABLES].data, with_start))
-    return entries
 
 
 class QuickInventory:
@@ -71,14 +57,16 @@ class QuickInventory:
         extra = {name: list(with_extra_state(unwrap(one))) for name, one in state.modules.items()}
         self._extra = {name: children for name, children in extra.items() if children}
         self._parameters = [parameter for one in state.modules.values() for parameter in one.parameters()]
-        self._states: dict[str, Prepacked] = {}
+        self._states: dict[str, StateEntry] = {}
         self._members = {name: state.changed_members(name) for name in state.optimizers}
-        self._markers = state.marker_entries()
-        self._start = StateEntry(_START, "other", b"")
+        self._start = StateEntry(START, "other", b"")
         modules = (part for module in state.modules.values() for part in unwrap(module).modules())
         self._tables = Tables(modules, state.optimizers.values())
         values = self._tables.read()
         self._places = self._find_places(values)
+        self._constants = [*state.marker_entries(), *self._states.values()]
+        self._raw = RawTrees(list(state.trees), self._states)
+        self._may_draw = self._places is None or bool(self._extra) or _may_draw(state)
         self._trained_flags = list(map(_requires_grad, self._parameters))
         self._has_shards = not _PLAIN_TYPES.issuperset(type(values[at]) for at in self._places or ())
 
@@ -87,16 +75,19 @@ class QuickInventory:
 
         Raises `StructureChanged`, `StateError`, and whatever a registered object raises.
         """
-        residents, others = self.read_for_slot()
+        residents, others = self.read_for_slot([])
         return residents, list(completed({entry.name: entry for entry in others}).values())
 
-    def read_for_slot(self) -> tuple[list[Tensor], list[StateEntry]]:
-        """Like `read`, but leave `completed` to the reader. Entries that stay the same object come first."""
+    def read_for_slot(self, trees: list[Tree]) -> tuple[list[Tensor], list[StateEntry]]:
+        """Like `read`, with these further trees, but leave `completed` to the slot's reader.
+
+        The entries whose bytes stay the same object come first.
+        """
         rng = Rng.read(self._state.generators)
         try:
-            residents, others = self._walk() if self._places is None else self._look_up(self._places)
+            residents, others = self._walk() if self._places is None else self._look_up(self._places, trees)
         finally:
-            if not rng.same(Rng.read(self._state.generators)):  # reading a loader's state may draw numbers
+            if self._may_draw and not rng.same(Rng.read(self._state.generators)):
                 rng.put_back()
         if (
             list(map(_shape, residents)) != self._shapes
@@ -104,23 +95,30 @@ class QuickInventory:
             or list(map(_requires_grad, self._parameters)) != self._trained_flags
         ):
             raise StructureChanged
-        return residents, others + rng_entries_of(rng)
+        return residents, others + rng_entries_of(rng) + self._raw.entries(trees)
 
-    def _look_up(self, places: list[int]) -> tuple[list[Tensor], list[StateEntry]]:
+    def _look_up(self, places: list[int], trees: list[Tree]) -> tuple[list[Tensor], list[StateEntry]]:
+        """Also add to `trees`."""
         state = self._state
         residents = list(map(self._tables.read().__getitem__, places))
-        others = self._markers.copy()
+        others = self._constants.copy()
         for name, children in self._extra.items():
             others += extra_state_entries(name, children)
         for name, optimizer in state.optimizers.items():
-            others += optimizer_settings_entries(name, optimizer, self._states[name], self._members[name])
-        others += state.tree_entries()
+            tensors, settings = optimizer_settings(name, optimizer, None, self._members[name])
+            others += tensors
+            trees += settings
+        for name, tree in state.trees.items():
+            trees.append((name, "other", tree if isinstance(tree, dict) else tree.state_dict()))
         sent, start, large = state.variables.send_whole()
-        others += tree_entries(VARIABLES, "other", (_encode(sent), large))
-        others += state.position_entries()
+        trees.append((VARIABLES, "other", (_encode(sent), large)))
+        if state.shares.ended:
+            others.append(StateEntry(SHARES, "other", pack_shares(state.shares.ended)))
+        for name, loader in state.loaders.items():
+            trees.append((name, "other", loader.state_dict()))
         if start:
             if start is not self._start.data:
-                self._start = StateEntry(_START, "other", start)
+                self._start = StateEntry(START, "other", start)
             others.insert(0, self._start)
         return list(map(shard_of, residents)) if self._has_shards else residents, others
 
@@ -149,5 +147,21 @@ class QuickInventory:
         if state.engines or named.keys() != set(self.names) or not are_simple:
             return None
         for name, optimizer in state.optimizers.items():
-            self._states[name] = Prepacked(optimizer_state_entries(name, optimizer)[1])
+            key = f"{name}#scalars{STATES}"
+            self._states[key] = StateEntry(
+                key, "other", pack(optimizer_state_entries(name, optimizer)[1], [])
+            )
         return [places[id(named[name])] for name in self.names]
+
+
+def _may_draw(state: RankState) -> bool:
+    """Return whether reading the state may draw random numbers, as torchdata's loaders do."""
+    are_trees_trusted = all(
+        type(tree).__module__.startswith(_TRUSTED_MODULES)
+        and "_schedulers" not in getattr(tree, "__dict__", ())
+        for tree in state.trees.values()
+    )
+    are_replayed = all(isinstance(loader, ReplayedLoader) for loader in state.loaders.values())
+    return not (
+        are_trees_trusted and are_replayed and all(map(has_stock_state_dict, state.optimizers.values()))
+    )

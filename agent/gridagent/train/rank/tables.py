@@ -1,6 +1,6 @@
-"""Read the tables in which modules and optimizers keep their tensors, and notice when their structure changes."""
+"""Read the tables in which modules and optimizers keep their tensors, and notice a new structure."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import chain, compress
 from operator import is_, itemgetter, ne
 from typing import Any
@@ -29,6 +29,8 @@ class Tables:
     def __init__(self, modules: Iterable[nn.Module], optimizers: Iterable[Optimizer]) -> None:
         self._modules = list(modules)
         self._optimizers = list(optimizers)
+        self._dicts: list[Any] | None = None  #: the modules' attributes, and then their tables
+        self._read_counts: Callable[[], tuple[int, ...]] = tuple
         self._of_modules = self._read_modules()
         self._of_optimizers: list[Any] | None = None
         self._addresses: list[int] = []
@@ -38,11 +40,12 @@ class Tables:
     def read(self) -> list[Any]:
         """Return the values of all tables. Raises `StructureChanged`."""
         counts = self._read_counts()
-        if not counts or (counts != self._counts and self._has_written_table(counts)):
-            if self._read_modules() != self._of_modules:
-                raise StructureChanged
-        else:
+        is_counted = counts and all(map(is_, map(vars, self._modules), self._attributes))
+        if is_counted and (counts == self._counts or not self._has_written_table(counts)):
             self._counts = counts
+        elif self._read_modules() != self._of_modules:
+            self._read_counts = tuple  # so that the next call raises too
+            raise StructureChanged
         values = list(chain.from_iterable(map(dict.values, self._filled)))
         structure: list[Any] = []
         for optimizer in self._optimizers:
@@ -68,7 +71,9 @@ class Tables:
     def _has_written_table(self, counts: tuple[int, ...]) -> bool:
         """Most writes only set a module's attribute, such as `training`."""
         for at in compress(range(len(counts)), map(ne, counts, self._counts)):
-            if at >= len(self._attributes) or not all(map(is_, _tables_of(self._attributes[at]), self._own[at])):
+            if at >= len(self._attributes) or not all(
+                map(is_, _tables_of(self._attributes[at]), self._own[at])
+            ):
                 return True
         return False
 
@@ -77,7 +82,7 @@ class Tables:
         attributes = list(map(vars, self._modules))
         own = list(map(_tables_of, attributes))
         dicts = [*attributes, *chain.from_iterable(own)]
-        if list(map(id, dicts)) != list(map(id, vars(self).get("_dicts", ()))):
+        if self._dicts is None or list(map(id, dicts)) != list(map(id, self._dicts)):
             self._dicts = dicts
             self._attributes = attributes
             self._own = own

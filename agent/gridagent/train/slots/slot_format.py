@@ -18,7 +18,7 @@ from gridagent import wire
 from gridagent.common.host.memory import MemoryClaim
 from gridagent.common.local.slot_memory import FILE_HEAD, FILE_MARK, HEADER_BYTES, Header
 from gridagent.train.rank.inventory import StateEntry, StateError, entry_bytes
-from gridagent.train.rank.quick_inventory import completed
+from gridagent.train.rank.raw_trees import completed
 from gridagent.train.state.tensors import read_memory
 from gridagent.train.transport.partial import Head
 from gridagent.train.transport.pieces import Destination, ManifestEntry, Piece, manifest_of
@@ -118,7 +118,9 @@ def write_entries(
         if start_bytes + wanted.nbytes > len(part):
             raise NoRoom
         if before.get(start_bytes) is not data:
-            part[start_bytes : start_bytes + wanted.nbytes] = data if type(data) is bytes else entry_bytes(entry)
+            part[start_bytes : start_bytes + wanted.nbytes] = (
+                data if type(data) is bytes else entry_bytes(entry)
+            )
         if type(data) is bytes and data:
             held[start_bytes] = data
         placed.append((wanted, start_bytes))

@@ -20,8 +20,8 @@ from gridagent.common.local.slot_memory import HEADER_BYTES, SLOT_COUNT, Header,
 from gridagent.train.common import device
 from gridagent.train.rank.inventory import StateEntry
 from gridagent.train.slots import slot_format
-from gridagent.train.slots.direct_copy import DirectCopy
 from gridagent.train.slots.device_copy import DeviceCopy, Stalls
+from gridagent.train.slots.direct_copy import DirectCopy
 from gridagent.train.slots.slot_format import Common, Record
 from gridagent.train.transport import partial
 from gridagent.train.transport.splitting import Split
@@ -223,7 +223,9 @@ class SlotRing:
         else:
             self._commit(index, slot, finish, is_sound)
 
-    def _commit(self, index: int, slot: Slot, finish: Callable[[], bool], is_sound: Callable[[], bool]) -> None:
+    def _commit(
+        self, index: int, slot: Slot, finish: Callable[[], bool], is_sound: Callable[[], bool]
+    ) -> None:
         if finish() and is_sound():
             self.header.commit(index, slot)
 

@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain, starmap
 
 import torch
 from msgspec.structs import replace
@@ -28,7 +29,14 @@ from gridagent.train.collectives import nccl
 from gridagent.train.common import device, trace
 from gridagent.train.common.costs import CostMeter, Stopwatch
 from gridagent.train.common.guard import ErrorBoundary
-from gridagent.train.rank.inventory import FILE_ENDS, FINGERPRINT, VARIABLES, StateEntry, StateError
+from gridagent.train.rank.inventory import (
+    FILE_ENDS,
+    FINGERPRINT,
+    VARIABLES,
+    StateEntry,
+    StateError,
+    tree_entries,
+)
 from gridagent.train.rank.quick_inventory import QuickInventory, StructureChanged
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.overlap import Overlap
@@ -163,7 +171,7 @@ class Slots:
             frozen = self._check_frozen(residents)
             # Parameters that DDP does not reduce may be equal now, and differ after the next step.
             split = Split() if state.drifting() else splitting.with_witnesses(split, residents, frozen.names)
-            others += state.followed_entries()
+            others += chain.from_iterable(starmap(tree_entries, state.followed_trees()))
             layout = SlotLayout(taken, residents, others, split, frozen.names, facts)
             self._runtime.written_files.look()
             can_keep_ring = self._can_keep_ring(layout, frozen)
@@ -254,8 +262,7 @@ class Slots:
         self._clear_if_missed()
         if basis.frozen.may_have_changed() or basis.arrays.has_changed():
             raise StructureChanged
-        residents, others = basis.inventory.read_for_slot()
-        others += runtime.state.followed_entries()
+        residents, others = basis.inventory.read_for_slot(runtime.state.followed_trees())
         if not ring.is_filled:
             ring.fill_common(residents)
         others += runtime.written_files.save()

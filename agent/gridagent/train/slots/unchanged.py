@@ -112,7 +112,9 @@ class FrozenWeights:
 
     def may_have_changed(self) -> bool:
         """Take a quick look."""
-        return bool(self._parameters) and (self._read_versions() != self._versions or self._peek.has_changed())
+        return bool(self._parameters) and (
+            self._read_versions() != self._versions or self._peek.has_changed()
+        )
 
     def changed(self) -> set[str]:
         """Read all values, and return the names of those that are not as at first."""

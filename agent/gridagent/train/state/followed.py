@@ -11,8 +11,8 @@ from gridagent.train.state.packing import SCALARS
 _LENGTH = "(length)"
 #: The part of a fingerprint that has them.
 _VARIABLES = "variables"
-#: Of a longer sequence, a fingerprint has items whose places depend on its length.
-_ITEMS_MAX = 32
+#: Of a longer sequence or dict, a fingerprint has only some of the items.
+_ITEMS_MAX, _DICT_ITEMS_MAX = 32, 2048
 _ABSENT = object()
 Fingerprint = dict[str, dict[str, str]]
 
@@ -29,7 +29,7 @@ class _Way(NamedTuple):
 
 
 class PlannedFingerprinter(Fingerprinter):
-    """Its plan serves plain values that attributes, dicts and short lists lead to. All else takes the walk."""
+    """Its plan serves plain values in attributes, dicts and short lists. All else takes the walk."""
 
     _planned_for: set[str] | None = None
     _plan: tuple[list[str], list[_Way], dict[str, str], Fingerprint] | None = None
@@ -61,7 +61,7 @@ class PlannedFingerprinter(Fingerprinter):
             elif how == "(":
                 part = len(owner)
             elif owner_class is dict:
-                part = owner.get(key, _ABSENT)
+                part = owner.get(key, _ABSENT) if len(owner) <= _DICT_ITEMS_MAX else _ABSENT
             else:
                 part = owner[key] if key < len(owner) <= _ITEMS_MAX else _ABSENT
             if type(part) is kind:
@@ -87,7 +87,9 @@ def _plan_for(
         how, key, part = found
         if type(part) not in SCALARS:
             objects[name] = part
-        ways.append(_Way(name, owner, type(objects[owner]), how, key, type(part) if name in objects else None))
+        ways.append(
+            _Way(name, owner, type(objects[owner]), how, key, type(part) if name in objects else None)
+        )
     if (objects.keys() - used_roots) - {way.owner for way in ways}:  # such as a tensor, or an open file
         return None
     return used_roots, ways, {way.name: way.owner for way in ways}, walked

@@ -150,7 +150,7 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
     """
     if getattr(optimizer, "_overlap_with_ddp", False):
         return f"{_ZERO} with overlap_with_ddp=True steps in a DDP hook and cannot move: switch that off"
-    own = not _has_stock_state_dict(optimizer) and not optimizer.state
+    own = not has_stock_state_dict(optimizer) and not optimizer.state
     zero = any(kind.__name__ == _ZERO for kind in type(optimizer).__mro__)
     if not zero and not (own and optimizer.state_dict().get("state")):
         return ""
@@ -162,7 +162,7 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
 
 def extra_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return the entries of an optimizer's `state_dict` other than state and groups."""
-    if _has_stock_state_dict(optimizer):
+    if has_stock_state_dict(optimizer):
         return {}
     return {key: value for key, value in optimizer.state_dict().items() if key not in _USUAL}
 
@@ -177,7 +177,7 @@ def set_extra_state(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
     vars(optimizer).update(held)
 
 
-def _has_stock_state_dict(optimizer: Optimizer) -> bool:
+def has_stock_state_dict(optimizer: Optimizer) -> bool:
     """Return whether its `state_dict` is torch's own, which holds only state and groups."""
     inherited = getattr(optimizer.state_dict, "__func__", None) is Optimizer.state_dict
     return inherited and not optimizer._optimizer_state_dict_post_hooks

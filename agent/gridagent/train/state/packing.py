@@ -63,8 +63,8 @@ class PackError(GridagentError):
 class Prepacked:
     """A tree without tensors that is encoded once. Within another tree, it gives the same bytes as itself."""
 
-    def __init__(self, tree: Any) -> None:
-        self.encoded = msgspec.Raw(pack(tree, []))
+    def __init__(self, packed: bytes) -> None:
+        self.encoded = msgspec.Raw(packed)
 
 
 def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
@@ -79,7 +79,7 @@ def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
         raise PackError(f"{path or 'state'}: contains a string that is not valid Unicode: {error}") from None
 
 
-def repacked_first(data: Any, change: Callable[[bytes], bytes]) -> bytes:
+def repacked_first(data: bytes, change: Callable[[bytes], bytes]) -> bytes:
     """Change the bytes with which a packed tuple begins. Raises `msgspec.MsgspecError` and `ValueError`."""
     tag, (first, *rest) = msgspec.msgpack.decode(data, type=tuple[str, list[msgspec.Raw]])
     return _encode([tag, [change(msgspec.msgpack.decode(first, type=bytes)), *rest]])

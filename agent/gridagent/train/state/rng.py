@@ -154,6 +154,8 @@ def _python_state() -> tuple[Any, ...]:
 
 #: Cache of the last read: the raw bytes of numpy's generator -> its whole state.
 _numpy_seen: dict[bytes, tuple[Any, ...]] = {}
+#: That generator, and the address of those bytes.
+_numpy_place: tuple[Any, int] = (None, 0)
 
 
 def _numpy_state() -> tuple[Any, ...] | None:
@@ -165,7 +167,10 @@ def _numpy_state() -> tuple[Any, ...] | None:
     generator: Any = legacy.get_bit_generator() if hasattr(legacy, "get_bit_generator") else None
     if type(generator).__name__ != "MT19937":
         return tuple(legacy.get_state())
-    data = read_memory(generator.ctypes.state_address, _MT19937_BYTES)
+    global _numpy_place
+    if _numpy_place[0] is not generator:
+        _numpy_place = generator, generator.ctypes.state_address
+    data = read_memory(_numpy_place[1], _MT19937_BYTES)
     state = _numpy_seen.get(data)
     # A cached second Gaussian is stored outside the generator's bytes, so its use would not show in them.
     if state is None or state[3]:

@@ -17,9 +17,9 @@ from gridagent.errors import GridagentError
 PART_MARK = "@"
 _PLAIN_TYPES = (Tensor, nn.Parameter)
 #: Returns so many bytes from an address. Unlike `ctypes.string_at`, it runs no Python.
-read_memory: Callable[[int, int], bytes] = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
-    ("PyBytes_FromStringAndSize", ctypes.pythonapi)
-)
+read_memory: Callable[[int, int], bytes] = ctypes.PYFUNCTYPE(
+    ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t
+)(("PyBytes_FromStringAndSize", ctypes.pythonapi))
 
 
 class StateError(GridagentError):

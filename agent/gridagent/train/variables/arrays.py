@@ -50,17 +50,19 @@ def memory(value: Any) -> Tensor | None:
 
 
 def address_if_tiny(tensor: Tensor) -> int:
-    """Return where a small `Tensor` of no subclass has its values in a row, ready to be read; else 0."""
+    """Return the address of a small `Tensor` of no subclass, if that simply fills its memory; else 0."""
     try:
-        is_plain = tensor.is_cpu and tensor.dtype in USUAL_DTYPES and tensor.is_contiguous()
-        if not is_plain or tensor.is_nested or tensor.is_neg() or not 0 < tensor.nbytes <= _TINY_BYTES_MAX:
+        if (
+            not (tensor.is_cpu and tensor.dtype in USUAL_DTYPES and tensor.is_contiguous())
+            or tensor.is_nested
+        ):
             return 0
         address, storage = tensor.data_ptr(), tensor.untyped_storage()
-        start = storage.data_ptr()
+        # That also rules out a lazy sign, which only the imaginary part of a complex tensor gets.
+        fills = address == storage.data_ptr() and 0 < tensor.nbytes == storage.nbytes() <= _TINY_BYTES_MAX
     except RuntimeError:  # such as a sparse one
         return 0
-    has_memory = start and address + tensor.nbytes <= start + storage.nbytes()
-    return address if has_memory and not (device.current() and tensor.is_pinned()) else 0
+    return address if fills and not (device.current() and tensor.is_pinned()) else 0
 
 
 def _numpy_memory(array: Any) -> Tensor | None:

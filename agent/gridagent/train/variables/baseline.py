@@ -34,8 +34,8 @@ from gridagent.train.variables.encoding import (
 from gridagent.train.variables.kinds import Registered, Surroundings
 from gridagent.train.variables.nodes import GONE
 from gridagent.train.variables.nodes import Node as Node
-from gridagent.train.variables.quick_changes import QuickChanges
 from gridagent.train.variables.process import Process
+from gridagent.train.variables.quick_changes import QuickChanges
 from gridagent.train.variables.records import CONTENT, ROOT, reachable
 from gridagent.train.variables.scopes import Scope
 
@@ -179,7 +179,9 @@ class Baseline:
         for node in self.nodes.values():
             views = None if node.sample is not None else node.kind.views(node.value)
             is_small_numpy = (
-                not isinstance(node.value, Tensor) and node.kind is kinds.ARRAY and _is_inline(self.records[node.name])
+                not isinstance(node.value, Tensor)
+                and node.kind is kinds.ARRAY
+                and _is_inline(self.records[node.name])
             )
             if views is None or node.has_changed or is_small_numpy or self._holds_gone(node):
                 self._hot[node] = None
@@ -314,7 +316,9 @@ class Baseline:
         )
 
 
-def _changes_of(start: dict[str, Record], around: Surroundings, node: Node, encoder: Encoder) -> Record | None:
+def _changes_of(
+    start: dict[str, Record], around: Surroundings, node: Node, encoder: Encoder
+) -> Record | None:
     value, before, name = node.value, node.attributes, node.name
     now = node.kind.attributes(value, around)
     attributes = {}

@@ -176,7 +176,12 @@ class Encoder:
     def _record_next(self) -> None:
         name, value, kind, self._in_dataset = self._queue.popleft()
         own = type(value)
-        if own not in _COMMON or self._is_start or kind is not _COMMON[own] or (own is Tensor and vars(value)):
+        if (
+            own not in _COMMON
+            or self._is_start
+            or kind is not _COMMON[own]
+            or (own is Tensor and vars(value))
+        ):
             self._in_dataset |= issubclass(own, Dataset)
             self._index.classes.setdefault(kinds.name_of(own), own)
             self.records[name] = self.record(name, value, kind)
@@ -221,10 +226,10 @@ class Encoder:
 
     def items(self, name: str, container: Any) -> Any:
         """Encode all that a container holds."""
-        if type(container) is list and len(container) < CHUNKED_ITEMS_MIN:
-            if AS_THEY_ARE.issuperset(map(type, items := container.copy())) and len(items) <= self._values_left:
-                self._values_left -= len(items)
-                return items
+        is_short = type(container) is list and len(container) < min(CHUNKED_ITEMS_MIN, self._values_left)
+        if is_short and AS_THEY_ARE.issuperset(map(type, items := container.copy())):
+            self._values_left -= len(items)
+            return items
         items = container.copy() if type(container) is dict else kinds.copy_items(container)
         if isinstance(items, dict):
             return self.pairs(name, enumerate(items.items()))
@@ -262,9 +267,9 @@ class Encoder:
         if kind in SCALARS and values.is_native(value):
             return (ID, found) if kind is int and value > ID_MIN and (found := self._name(value)) else value
         address, registered = id(value), self._around.registered
-        if address in registered.names or address in self._index.names or address in self._names:
-            if found := self._name(address):
-                return found
+        is_known = address in registered.names or address in self._index.names or address in self._names
+        if is_known and (found := self._name(address)):
+            return found
         if address in registered.left_alone:
             return (KEPT,)
         if kind is list or (kind is dict and "__builtins__" not in value):
@@ -381,12 +386,12 @@ class Encoder:
     def array(self, name: str, value: Any, is_old: bool = False) -> list[Any]:
         """Encode an array's content. `is_old`: it is of the baseline, and changes in place."""
         if type(value) is Tensor and not self._is_start and (at := arrays.address_if_tiny(value)):
-            size_bytes, storage = value.nbytes, value.untyped_storage().data_ptr()
-            may_be_view = not is_old and (storage in self._index.owners or storage in self._owners)
+            size_bytes = value.nbytes
+            may_be_view = not is_old and (at in self._index.owners or at in self._owners)
             if size_bytes <= self._bytes_left and not may_be_view:
                 self._bytes_left -= size_bytes
                 if not is_old:
-                    self._owners[storage] = (NODE, name), value
+                    self._owners[at] = (NODE, name), value
                 needs_gradient = value.requires_grad and value.grad_fn is None
                 dtype = arrays.USUAL_DTYPES[value.dtype]
                 described = ("tensor", dtype, tuple(value.shape), (), False, needs_gradient)

@@ -2,10 +2,10 @@
 
 import functools
 import inspect
-import itertools
 import os
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import chain, compress, dropwhile
 from operator import attrgetter
 from types import CodeType, FrameType
 from typing import Any
@@ -23,6 +23,7 @@ LOOP = "for "
 #: Their loops are moved by a session, or only pass items on.
 _NO_LOOPS = ("gridagent", *PROGRESS_BARS)
 _requires_grad = attrgetter("requires_grad")
+_identity, _offset = attrgetter("f_code", "f_globals"), attrgetter("f_lasti")
 
 
 class Scope:
@@ -87,9 +88,11 @@ class Stack:
         self.dead: dict[int, frozenset[str]] = {}  #: by the id of a running module's globals
         self._frames: dict[str, Frame] = {}
         self._libraries: dict[int, dict[str, Any]] = {}  #: the globals of other modules, by id
-        self._scripts: dict[int, dict[str, Any]] = {}
         #: Where the frames were at the last `enter`, and what followed from that.
-        self._places: list[tuple[CodeType, int, int]] = []
+        self._way: list[int] = []
+        self._identities: list[Any] = []  #: keeps the objects whose ids are in `_way`
+        self._are_scripts: list[bool] = []
+        self._offsets: list[int] | None = None
         self._scopes: list[Frame] = []
         self._found: dict[str, Any] = {}
         self._dead: dict[int, frozenset[str]] = {}
@@ -102,33 +105,43 @@ class Stack:
         callers = (package_of(frame.f_globals.get("__name__")) for frame in _callers())
         self.packages.add(next(name for name in callers if name != "gridagent"))
         self._libraries = {}
+        self._way = []
 
     def enter(self) -> dict[str, Any]:
         """Return the frames and their modules. Call `leave` afterwards: a frame holds a step's tensors."""
-        frames, places = [], []
+        callers = []
         frame: FrameType | None = sys._getframe(1)
-        while frame is not None:  # each slot walks the stack, so each module is judged only once
-            namespace = frame.f_globals
-            if (address := id(namespace)) not in self._libraries:
-                if address in self._scripts or self.is_script(namespace):
-                    self._scripts[address] = namespace
-                    frames.append(frame)
-                    places.append((frame.f_code, frame.f_lasti, address))
-                else:
-                    self._libraries[address] = namespace
-            if _is_first(frame):
-                break
+        while frame is not None:
+            callers.append(frame)
             frame = frame.f_back
-        if places != self._places:
+        if (way := list(map(id, chain.from_iterable(map(_identity, callers))))) != self._way:
+            self._judge(callers)
+            self._way = way
+        frames = list(compress(callers, self._are_scripts))
+        if (offsets := list(map(_offset, frames))) != self._offsets:
             self._name(frames)
-            self._places = places
+            self._offsets = offsets
         for scope, frame in zip(self._scopes, frames, strict=True):
             scope.frame = frame
         self.dead = self._dead
         return self._found
 
+    def _judge(self, callers: list[FrameType]) -> None:
+        self._way = []
+        self._offsets = None
+        self._identities = list(map(_identity, callers))
+        self._are_scripts = []
+        for frame in callers:
+            namespace = frame.f_globals
+            is_script_ = id(namespace) not in self._libraries and self.is_script(namespace)
+            self._are_scripts.append(is_script_)
+            if not is_script_:
+                self._libraries[id(namespace)] = namespace
+            if _is_first(frame):
+                break
+
     def _name(self, frames: list[FrameType]) -> None:
-        self._places = []
+        self._offsets = None
         self._scopes = []
         self._found = {}
         self._dead = {}
@@ -146,7 +159,7 @@ class Stack:
 
     def library_loops(self) -> list[str]:
         """Return the file and line of each loop of a library that has called the script back."""
-        frames = itertools.dropwhile(lambda frame: not self.is_script(frame.f_globals), _callers())
+        frames = dropwhile(lambda frame: not self.is_script(frame.f_globals), _callers())
         return [
             f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
             for frame in frames

@@ -286,7 +286,10 @@ class Variables:
         return self._walk(lambda baseline: baseline.capture(encoding.WHOLE if whole else encoding.EACH_STEP))
 
     def send_whole(self) -> tuple[Sent, bytes, dict[str, Tensor]]:
-        """Like `send` of a whole `capture`, for each step. The blob `Sent.start` and the large tensors come apart."""
+        """Like `send` of a whole `capture`, but quick if it is repeated.
+
+        The blob that `Sent.start` names is returned apart, and so are the large tensors.
+        """
         baseline, stack = self._baseline, self._around.stack
         if baseline is None:
             snapshot = self.capture(whole=True)
