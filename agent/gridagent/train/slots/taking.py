@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain, starmap
 
 import torch
 from msgspec.structs import replace
@@ -28,7 +29,14 @@ from gridagent.train.collectives import nccl
 from gridagent.train.common import device, trace
 from gridagent.train.common.costs import CostMeter, Stopwatch
 from gridagent.train.common.guard import ErrorBoundary
-from gridagent.train.rank.inventory import FILE_ENDS, FINGERPRINT, VARIABLES, StateEntry, StateError
+from gridagent.train.rank.inventory import (
+    FILE_ENDS,
+    FINGERPRINT,
+    VARIABLES,
+    StateEntry,
+    StateError,
+    tree_entries,
+)
 from gridagent.train.rank.quick_inventory import QuickInventory, StructureChanged
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.overlap import Overlap
@@ -86,6 +94,7 @@ class Slots:
         self._first_step = -1  #: of the first basis
         self._asks = 0
         self._written = 0
+        self._has_idle_core = _has_idle_core()  #: as of the last agreement
         self._write_s = 0.0  #: what the last slot has cost the training thread at its boundary
         self._waits = Stopwatch()  #: for its copy
         self._costs_s: deque[float] = deque(maxlen=_COSTS_KEPT)
@@ -136,6 +145,7 @@ class Slots:
     def follow_agreement(self, steps: int) -> None:
         """Take a slot after every so many steps from now on, or none."""
         self.steps = steps
+        self._has_idle_core = _has_idle_core()
         if not steps:
             self.close()
         self.working_steps = steps if self._basis and self._ring and self.cost_s else 0
@@ -180,7 +190,7 @@ class Slots:
             frozen = self._check_frozen(residents)
             # Parameters that DDP does not reduce may be equal now, and differ after the next step.
             split = Split() if state.drifting() else splitting.with_witnesses(split, residents, frozen.names)
-            others += state.followed_entries()
+            others += chain.from_iterable(starmap(tree_entries, state.followed_trees()))
             layout = SlotLayout(taken, residents, others, split, frozen.names, facts)
             self._runtime.written_files.look()
             can_keep_ring = self._can_keep_ring(layout, frozen)
@@ -256,7 +266,7 @@ class Slots:
     def _count_cost(self, ring: SlotRing) -> None:
         stalls_s = ring.stalls.take_s()
         if self._written > _UNCOUNTED:
-            has_idle_core = _has_idle_core()
+            has_idle_core = self._has_idle_core
             beside_s = 0.0 if has_idle_core else ring.copy_s + self.sending.cost_s
             if device.current():  # its stalls include our own time
                 self._costs_s.extend(stall_s + beside_s for stall_s in stalls_s)
@@ -275,8 +285,7 @@ class Slots:
             raise StructureChanged
         if basis.frozen.may_have_changed() or basis.arrays.has_changed():
             raise StructureChanged
-        residents, others = basis.inventory.read()
-        others += runtime.state.followed_entries()
+        residents, others = basis.inventory.read_for_slot(runtime.state.followed_trees())
         if not ring.is_filled:
             ring.fill_common(residents)
         others += runtime.written_files.save()

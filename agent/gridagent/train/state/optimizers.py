@@ -1,6 +1,8 @@
 """Read and restore what optimizers keep besides per-parameter state: groups and subclass extras."""
 
 from collections.abc import Collection
+from itertools import chain, compress, count, repeat
+from operator import attrgetter, is_not, itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -12,6 +14,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from gridagent.train.state.instances import instances
 from gridagent.train.state.packing import pack
 
+_grad, _members = attrgetter("grad"), itemgetter("params")
 _USUAL = ("state", "param_groups")
 #: A grad scaler sets these on a fused optimizer during its step.
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
@@ -69,7 +72,7 @@ def indexed(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters in the order of the optimizer's own state_dict numbering."""
     if is_wrapped(optimizer):
         return _wrapped[optimizer]
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    return list(chain.from_iterable(map(_members, optimizer.param_groups)))
 
 
 def zeroed(optimizer: Optimizer) -> list[int]:
@@ -77,7 +80,7 @@ def zeroed(optimizer: Optimizer) -> list[int]:
 
     The optimizer updates these even if a step does not use them, and skips the others.
     """
-    return [index for index, parameter in enumerate(indexed(optimizer)) if parameter.grad is not None]
+    return list(compress(count(), map(is_not, map(_grad, indexed(optimizer)), repeat(None))))
 
 
 def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:
@@ -147,7 +150,7 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
     """
     if getattr(optimizer, "_overlap_with_ddp", False):
         return f"{_ZERO} with overlap_with_ddp=True steps in a DDP hook and cannot move: switch that off"
-    own = not _has_stock_state_dict(optimizer) and not optimizer.state
+    own = not has_stock_state_dict(optimizer) and not optimizer.state
     zero = any(kind.__name__ == _ZERO for kind in type(optimizer).__mro__)
     if not zero and not (own and optimizer.state_dict().get("state")):
         return ""
@@ -159,7 +162,7 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
 
 def extra_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return the entries of an optimizer's `state_dict` other than state and groups."""
-    if _has_stock_state_dict(optimizer):
+    if has_stock_state_dict(optimizer):
         return {}
     return {key: value for key, value in optimizer.state_dict().items() if key not in _USUAL}
 
@@ -174,7 +177,7 @@ def set_extra_state(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
     vars(optimizer).update(held)
 
 
-def _has_stock_state_dict(optimizer: Optimizer) -> bool:
+def has_stock_state_dict(optimizer: Optimizer) -> bool:
     """Return whether its `state_dict` is torch's own, which holds only state and groups."""
     inherited = getattr(optimizer.state_dict, "__func__", None) is Optimizer.state_dict
     return inherited and not optimizer._optimizer_state_dict_post_hooks

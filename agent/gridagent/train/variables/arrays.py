@@ -18,6 +18,12 @@ from gridagent.train.variables.values import dtype_named
 _WHOLE_BYTES_MAX = 1 << 20
 _SAMPLES = 4096
 _COMPARED_BYTES = 16 << 20
+_TINY_BYTES_MAX = 16 << 10
+#: With their names. None of them is complex or quantised.
+USUAL_DTYPES = {
+    getattr(torch, name): name
+    for name in ("float64", "float32", "float16", "bfloat16", "int64", "int32", "uint8", "bool")
+}
 
 
 class Layout(NamedTuple):
@@ -41,6 +47,22 @@ def memory(value: Any) -> Tensor | None:
     if type(inner) not in (Tensor, nn.Parameter) or describe_unreadable(inner) or inner.is_conj():
         return None
     return inner.detach()
+
+
+def address_if_tiny(tensor: Tensor) -> int:
+    """Return the address of a small `Tensor` of no subclass, if that simply fills its memory; else 0."""
+    try:
+        if (
+            not (tensor.is_cpu and tensor.dtype in USUAL_DTYPES and tensor.is_contiguous())
+            or tensor.is_nested
+        ):
+            return 0
+        address, storage = tensor.data_ptr(), tensor.untyped_storage()
+        # That also rules out a lazy sign, which only the imaginary part of a complex tensor gets.
+        fills = address == storage.data_ptr() and 0 < tensor.nbytes == storage.nbytes() <= _TINY_BYTES_MAX
+    except RuntimeError:  # such as a sparse one
+        return 0
+    return address if fills and not (device.current() and tensor.is_pinned()) else 0
 
 
 def _numpy_memory(array: Any) -> Tensor | None:
