@@ -105,9 +105,8 @@ class Pair:
             self.turn("ours", 3 * steps)
             rank = self.ranks()[0]
             cadence = (rank["replication"] or {}).get("cadence", {})
-            is_followed = cadence.get("goes_back", False) == rank.get("goes_back", False)
             has_slots = rank["slot_steps"] or not cadence.get("slot_share")
-            is_settled = rank["costs"].get("snapshot_s") and is_followed and has_slots and cadence == last
+            is_settled = rank["costs"].get("snapshot_s") and has_slots and cadence == last
             same, last = same + 1 if is_settled else 0, cadence
 
     def recovery_s(self) -> float:

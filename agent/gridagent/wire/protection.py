@@ -50,6 +50,7 @@ class Cadence(Message):
     keep: Annotated[int, msgspec.Meta(ge=2)] = 4  #: snapshots kept per rank on disk and in the remote store
     #: A snapshot may be copied until the next is due. Otherwise the next step's update waits for the copy.
     overlaps: bool = False
+    goes_back: bool = False  #: only in stored plans and guests' orders, whose digests cover it
     #: The share of the training time for slots and the work in each step. Slots get at least half of it.
     #: 0: the job has no budget.
     slot_share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0

@@ -64,7 +64,7 @@ class StepEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Progress(Message, tag="progress"):
-    """Steps that ended since the last such message (sent a few times a second, never per step)."""
+    """Steps that ended since the last such message (sent at least once a second, never per step)."""
 
     job: str
     rank: int
@@ -316,6 +316,7 @@ class Member(Message):
     node: str
     url: str  #: https URL of the node's agent
     session: str  #: session id of the process
+    mark: str = ""  #: only in stored plans, whose digests cover it
     state_from: str = ""  #: of a source whose target has the state already: "shadow" or "snapshot"
     adopts: int = -1  #: of a survivor: a dead rank that gets no process, and whose stored state it reads
     #: Of a survivor or a target: the absent ranks whose batches it computes in the next generation.

@@ -35,7 +35,10 @@ OLD_PYTHON = Path(sys.prefix, "python-3.10", "bin", "python")
 SEGFAULT = "__import__('ctypes').string_at(0)"
 #: A file of gridagent, and the line before which a fault is planted.
 END_STEP = ("train/session.py", "        now_s = time.perf_counter()\n")
-HANDOVER = ("train/step/attempt.py", "        self._failures = runtime.registry.tolerate_failures()\n")
+HANDOVER = (
+    "train/step/attempt.py",
+    "        self._failures = failures = runtime.registry.tolerate_failures()\n",
+)
 #: An error there leaves the saves to the framework.
 WITHOUT_ADAPTER = {
     "trainer": ("train/frameworks/hf_trainer.py", "        self._starting: list[Any] | None = None\n"),

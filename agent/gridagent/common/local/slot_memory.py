@@ -16,7 +16,7 @@ HEADER_BYTES = 4096
 #: A slot that has been fetched is a file. Its head has this mark, the size of the common part, and how much
 #: is omitted at the start of that part and of the slot. The two parts follow.
 FILE_HEAD = struct.Struct("=16sqqq")
-FILE_MARK = b"gridagent slot 2"
+FILE_MARK = b"gridagent slot 3"
 #: The header consists of 64-bit words. Two of them come before the slots' descriptions.
 _IS_REVOKED, _COMMON_BYTES, _FIRST_SLOT = 0, 1, 2
 #: These come after them.

@@ -65,8 +65,6 @@ class Feeds:
         #: (code, text, fatal): what a rehearsal has found.
         self.rehearsal_blockers: list[tuple[str, str, bool]] = []
         self.known_to_differ: dict[str, None] = {}  #: why a new process would read other batches
-        self.sampling = False  #: record each step's first batches in `fetched`
-        self.fetched: dict[str, Fetched] = {}
         self.probes: dict[str, Probe] = {}
         self._step = 0
         self._unread: dict[Feed, str] = {}  #: stateful feeds that have given no batch in this step
@@ -116,7 +114,7 @@ class Feeds:
             self._communicates = self._name(feed.loader)
         if before and (digest := Sample(batch).digest):
             drew = not before.same(Rng.read(self._state.generators))
-            self.fetched[name] = fetched = Fetched(digest, before.pack() if drew else b"")
+            fetched = Fetched(digest, before.pack() if drew else b"")
             if state := self._wanted.pop(name, None):
                 trees = {key: tree for key, tree in self._state.trees.items() if isinstance(tree, dict)}
                 small = {
@@ -126,11 +124,10 @@ class Feeds:
         return batch
 
     def step_ended(self, step: int) -> None:
-        """Prepare to record the next batches, if sampling is on or probes are requested."""
-        self.fetched, self._step = {}, step
-        if self.sampling or self._wanted:
-            self._unread = {f: name for f in self._open if (name := self._name(f.loader)) in self._stateful()}
+        """Prepare to record the next batches, if probes are requested."""
+        self._step = step
         if self._wanted:
+            self._unread = {f: name for f in self._open if (name := self._name(f.loader)) in self._stateful()}
             rng = Rng.read(self._state.generators)
             try:
                 self._wanted = dict(read_loaders({name: self._state.loaders[name] for name in self._wanted}))

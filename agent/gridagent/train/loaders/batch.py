@@ -4,7 +4,6 @@ import hashlib
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
-from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
@@ -14,9 +13,7 @@ from torch import Tensor
 from gridagent.errors import GridagentError
 from gridagent.train.common import device
 from gridagent.train.state.packing import memory_of
-from gridagent.train.state.rng import Rng
 from gridagent.train.state.tensors import read_memory
-from gridagent.train.variables.baseline import Snapshot
 
 #: Immutable types.
 _PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
@@ -30,26 +27,14 @@ Mark = tuple[Any, ...]
 
 
 class Opaque(GridagentError):
-    """A batch holds a value that cannot be checked for changes."""
-
-
-def marks(batch: Any) -> tuple[list[Mark], list[Tensor]]:
-    """Return marks that stay equal unless the batch is changed in place, and the batch's tensors.
-
-    Tensors are compared by identity and version (a write through `.data` is missed), numpy arrays by content,
-    objects by their attributes. Raises `Opaque` if the batch holds anything else.
-    """
-    tensors: list[Tensor] = []
-
-    def mark(tensor: Tensor) -> Mark:
-        tensors.append(tensor)
-        return _identity_mark(tensor)
-
-    return _all_marks(batch, mark), tensors
+    """A batch holds a value that cannot be compared."""
 
 
 def contents(batch: Any) -> list[Mark]:
-    """Return marks that are equal for batches with equal content. Raises `Opaque` as `marks` does."""
+    """Return marks that are equal for batches with equal content.
+
+    Objects are compared by their attributes. Raises `Opaque` if the batch holds what cannot be read.
+    """
     return _all_marks(batch, _content_mark)
 
 
@@ -90,15 +75,6 @@ def _sampled(tensor: Tensor) -> Mark:
     else:
         sample = tensor.detach().reshape(-1)[::stride].clone().contiguous()
     return tensor.dtype, tuple(tensor.shape), device.prefetched(sample)
-
-
-def tensor_addresses(found: list[Mark]) -> set[int]:
-    """Return the addresses of a batch's tensors, given its marks."""
-    return {mark[1] for mark in found if len(mark) == 3 and mark[0] == "tensor" and mark[1]}
-
-
-def _identity_mark(tensor: Tensor) -> Mark:
-    return ("tensor", tensor.data_ptr(), tensor._version)
 
 
 def _content_mark(tensor: Tensor) -> Mark:
@@ -186,49 +162,3 @@ def _attributes(value: Any) -> list[tuple[str, Any]]:
             if name not in ("__dict__", "__weakref__") and hasattr(value, name):
                 found[name] = getattr(value, name)
     return sorted(found.items())
-
-
-@dataclass(frozen=True, slots=True)
-class Batch:
-    """A batch of a step's window."""
-
-    loader: int
-    value: Any
-    marks: list[Mark]  #: when the script got it
-    opaque: str  #: the part that cannot be checked for changes; "" if there is none
-    rng: Rng | None  #: the random states when the script got it
-    variables: Snapshot | None = None  #: likewise, if fetching a batch changes them
-    tensors: list[Tensor] = field(default_factory=list)  #: those that the marks are of
-
-    @classmethod
-    def capture(
-        cls, loader: int, value: Any, rng: Rng | None = None, variables: Snapshot | None = None
-    ) -> "Batch":
-        try:
-            found, tensors = marks(value)
-            return cls(loader, value, found, "", rng, variables, tensors)
-        except Opaque as error:
-            return cls(loader, value, [], str(error), rng, variables)
-
-    def reuse_problem(self) -> str:
-        """Return why the batch cannot be used again; "" if it can."""
-        if self.opaque:
-            return f"cannot check whether the script changed the batch: it holds {self.opaque}"
-        try:
-            same = self._is_same(marks(self.value)[1])
-        except Opaque:
-            same = False
-        return "" if same else "the script changed a batch in place"
-
-    def _is_same(self, tensors: list[Tensor]) -> bool:
-        """A tensor may have been replaced by an equal copy, as a tokenizer's `batch.to(device)` does."""
-        if len(tensors) != len(self.tensors):
-            return False
-        # With each of the first tensors in the place of its copy, nothing may differ.
-        originals = iter(self.tensors)
-        as_first = list(_marks(self.value, 0, lambda _: _identity_mark(next(originals))))
-        return as_first == self.marks and all(map(_is_equal_copy, tensors, self.tensors))
-
-
-def _is_equal_copy(now: Tensor, first: Tensor) -> bool:
-    return now is first or _content_mark(now) == _content_mark(first)

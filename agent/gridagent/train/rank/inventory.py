@@ -54,8 +54,8 @@ from gridagent.train.state.packing import (
 )
 from gridagent.train.state.rng import DEVICE_RNG, Rng, scramble
 from gridagent.train.state.shares import SHARES, HeldShares, pack_shares, unpack_shares
-from gridagent.train.state.tensors import PART_MARK, is_wrapper, parts, plain, shard_of
 from gridagent.train.state.tensors import StateError as StateError
+from gridagent.train.state.tensors import is_wrapper, parts, plain, shard_of
 from gridagent.train.state.tensors import local as local
 from gridagent.train.variables.baseline import Snapshot
 from gridagent.train.variables.encoding import HIDDEN_POSITION
@@ -259,18 +259,6 @@ class RankState:
             id(p) for p in self._unreduced if p.requires_grad or any(p in state for state in states)
         )
         return self._drifting
-
-    def drifting_entries(self) -> list[StateEntry]:
-        """Return the entries of the `drifting` parameters, and of their optimizer state."""
-        if not (drifting := self.drifting()):
-            return []
-        names = {name for parameter_id, name in self._parameter_names().items() if parameter_id in drifting}
-        for name, optimizer in self.optimizers.items():
-            for index, parameter in enumerate(indexed(optimizer)):
-                if id(parameter) in drifting:
-                    names.update(f"{name}/{index}/{key}" for key in optimizer.state.get(parameter, ()))
-        entries = self.inventory(loaders=False)
-        return [entry for entry in entries if names & {entry.name, entry.name.partition(PART_MARK)[0]}]
 
     def _parameter_names(self) -> dict[int, str]:
         return {

@@ -43,12 +43,6 @@ class Mailbox:
             self._boundary_hooks.append(hook)
             self.has_requests = True
 
-    def request_stop(self, step: int) -> None:
-        """Have the training thread block before `step`."""
-        with self.lock:
-            self.stop_at = step
-            self.has_requests = True
-
     def cancel_stop(self, last_job: Callable[[], None] | None = None) -> None:
         """Cancel the stop: the training thread leaves the boundary after `last_job`, or does not block."""
         with self.lock:
@@ -66,13 +60,6 @@ class Mailbox:
             self.blocked = blocked
             while blocked and not self._boundary_jobs.empty():
                 self.jobs.put(self._boundary_jobs.get())
-
-    def unblock(self) -> None:
-        """Unblock the training thread, unless that has been done already."""
-        with self.lock:
-            if self.blocked:
-                self.blocked = False
-                self.jobs.put(None)
 
     def run_jobs(self) -> None:
         """Run the jobs that the handover posts, in the training thread, until it is unblocked."""

@@ -116,7 +116,7 @@ class SlotTrial:
 
     def _write(self) -> None:
         with self._own_time, self._ring.at_boundary():
-            residents, others = self._inventory.read()
+            residents, others = self._inventory.read_for_slot([])
             overlaps = self._overlap.is_possible()
             self._ring.write(0, self._step, residents, others, overlaps=overlaps, is_sound=lambda: True)
 

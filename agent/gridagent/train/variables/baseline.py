@@ -72,8 +72,6 @@ class Baseline:
         self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
         self.index.names = {id(node.value): name for name, node in self.nodes.items()}
         self.index.taken = set(self.nodes)
-        self.found_hidden: list[str] = []  #: all arrays with hidden writes so far
-        self.found_late: list[str] = []  #: hidden writes that were noted after the last step's end
         self.misses = 0  #: counts the changes that scans had missed
         self._start: tuple[str, bytes] | None = None
         self._sort(())
@@ -224,8 +222,6 @@ class Baseline:
         self.scan()
         for node, _ in self._unnoticed(kind):
             node.has_changed, self._hot[node] = True, None
-            self.found_late.append(node.name)
-            self.found_hidden.append(node.name)
             self.misses += 1
 
     def unchanged_arrays(self) -> list[Any]:

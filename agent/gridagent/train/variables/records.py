@@ -11,7 +11,6 @@ from gridagent.train.variables.scopes import LOOP
 #: The name of the object that leads to all others, and of an attribute that stands for what an object holds.
 ROOT, CONTENT = "", "(content)"
 Records = Mapping[str, Record]
-_ABSENT = object()
 
 
 class Stuck(NamedTuple):
@@ -89,30 +88,3 @@ def stuck_in(records: Records) -> list[Stuck]:
                 place = name if key is None or kinds.is_fixed(key) else encoding.part_name(name, key)
                 found.append(Stuck(place, encoded[1], loop))
     return list(dict.fromkeys(found))
-
-
-def carried_forward(theirs: Records, before: Records, after: Records) -> dict[str, Record]:
-    """Guess a dead rank's changes at the end of a step from those at its vote.
-
-    Whatever equalled ours `before`, at the vote, is assumed to have become what ours is `after`.
-    """
-    found = {name: record for name, record in theirs.items() if name in after or before.get(name) != record}
-    for name, record in after.items():
-        their_record, our_record = theirs.get(name), before.get(name)
-        if their_record == our_record:
-            found[name] = record
-        elif not any(one and one[0] for one in (record, their_record, our_record)):
-            versions = [one or ["", "", {}, None, None] for one in (their_record, our_record, record)]
-            rest = versions[2 if versions[0][3:] == versions[1][3:] else 0][3:]
-            if all(isinstance(one[3], dict) and not one[4] for one in versions):
-                rest = [_carried(*(one[3] for one in versions)), None]
-            found[name] = ["", "", _carried(*(one[2] for one in versions)), *rest]
-    return found
-
-
-def _carried(theirs: dict[Any, Any], before: dict[Any, Any], after: dict[Any, Any]) -> dict[Any, Any]:
-    picked = {
-        key: (after if theirs.get(key, _ABSENT) == before.get(key, _ABSENT) else theirs).get(key, _ABSENT)
-        for key in theirs | after
-    }
-    return {key: value for key, value in picked.items() if value is not _ABSENT}

@@ -12,7 +12,6 @@ import msgspec
 from torch import Tensor, nn
 
 from gridagent.train.injected import ACCEPTS_CHANGES
-from gridagent.train.state.fingerprint import checksum
 from gridagent.train.variables import encoding, hooks, kinds, lineage, matching, records
 from gridagent.train.variables.baseline import Baseline, Snapshot, encode
 from gridagent.train.variables.encoding import Record
@@ -31,7 +30,6 @@ _FIRST_LOOKS = 2
 _PARAMETERS_SHARE = 0.002
 #: So many of those that cannot move are named.
 MISSED_MAX = 12
-HIDDEN_WRITE = "was changed through `.data` or NumPy, which other ranks are not told of"
 _ALL = "all variables"
 _HAVE_PLACE = (kinds.GENERATOR.tag, kinds.FILE.tag)
 _UNREAD = Stuck(_ALL, "the rank could not read them")
@@ -44,7 +42,7 @@ class Sent(msgspec.Struct, frozen=True, array_like=True):
     start: str = ""  #: the blob with the baseline
     changes: bytes = b"\x80"
     blobs: dict[str, bytes] = {}  #: by digest
-    sums: dict[str, str] = {}  #: of the large tensors
+    sums: dict[str, str] = {}  #: unused; it keeps the places of the fields in stored snapshots
     changes_only: bool = False  #: it is another rank's, whose start-up values do not apply
     inherited: lineage.Inherited = {}
     of_first_step: lineage.Inherited = {}  #: changes that no later step has made
@@ -165,8 +163,6 @@ class Variables:
             return True
         if looks:
             self._look_if_due()
-        if self._baseline is not None:
-            self._baseline.found_late.clear()  # the state that this step's end passes on has them
         has_looked, self._has_looked = self._has_looked, False
         return has_looked
 
@@ -193,27 +189,6 @@ class Variables:
             return Snapshot()
 
         self._walk(note)
-
-    def hidden_writes_missing_from(self, peers: Sent) -> list[str]:
-        """Return the arrays with hidden writes here, for which another rank has sent no change.
-
-        Each rank looks for them at its own times, so that one may only not have noticed them yet.
-        """
-        if self._baseline is None:
-            return []
-        changes, nodes = peers.records(), self._baseline.nodes
-        return [name for name in self._baseline.found_hidden if name in nodes and name not in changes]
-
-    def unsent_writes(self) -> list[str]:
-        """Return the arrays whose changes no other rank has been told of. Reads all of them."""
-        found: list[str] = []
-
-        def read(baseline: Baseline) -> Snapshot:
-            found.extend([*baseline.found_late, *baseline.hidden_writes()])
-            return Snapshot()
-
-        self._walk(read)
-        return found
 
     @property
     def misses(self) -> int:
@@ -342,16 +317,15 @@ class Variables:
 
     # ------------------------------------------------------------------------------- between processes
 
-    def send(self, snapshot: Snapshot, *, with_sums: bool = False, changes_only: bool = False) -> Sent:
-        """Return a snapshot for another process. `with_sums`: that one may have its large tensors already."""
+    def send(self, snapshot: Snapshot, *, changes_only: bool = False) -> Sent:
+        """Return a snapshot for another process."""
         if snapshot.failure or self._baseline is None:
             return Sent()
         digest, start = self._baseline.start()
-        sums = {name: checksum(tensor) for name, tensor in snapshot.large.items()} if with_sums else {}
         blobs = {**snapshot.blobs, digest: start}
         inherited, of_first_step = self._lineage.marks_in(snapshot.changes)
         changes = encode(snapshot.changes)
-        return Sent(digest, changes, blobs, sums, changes_only, inherited, of_first_step, _ranks())
+        return Sent(digest, changes, blobs, {}, changes_only, inherited, of_first_step, _ranks())
 
     def reset(self) -> None:
         """Go back to the first step."""

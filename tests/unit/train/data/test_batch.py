@@ -1,4 +1,4 @@
-"""A batch that was changed in place is not reused."""
+"""Batches are compared by their content, whatever holds it."""
 
 from collections import UserDict
 from collections.abc import Callable
@@ -11,15 +11,7 @@ import torch
 from torch import Tensor
 from torch.testing._internal.two_tensor import TwoTensor
 
-from gridagent.train.loaders.batch import Batch, Opaque, Sample, marks
-
-
-def test_marks_see_a_write_into_a_batch() -> None:
-    batch: dict[str, list[Tensor]] = {"x": [torch.ones(2)]}
-    before = marks(batch)
-    assert marks(batch) == before
-    batch["x"][0].add_(1)
-    assert marks(batch) != before
+from gridagent.train.loaders.batch import Opaque, Sample, contents
 
 
 @dataclass
@@ -40,25 +32,25 @@ class Named:
 def test_an_in_place_change_is_detected_in_any_container(wrap: Callable[[Any], Any], change: str) -> None:
     for value in (torch.ones(2), np.ones(2), bytearray(b"ab")):
         holder = [wrap({"in": value})]
-        before = marks(holder)
-        assert marks(holder) == before
+        before = contents(holder)
+        assert contents(holder) == before
         if change == "replace":
             holder[0] = wrap({"in": torch.ones(2) * 2})
         elif isinstance(value, bytearray):
             value[0] = 0
         else:
             value += 1
-        assert marks(holder) != before
+        assert contents(holder) != before
 
 
 @pytest.mark.parametrize("value", [object(), iter([1]), np.array([object()]), (lambda: 1)])
 def test_a_value_that_cannot_be_tracked_raises(value: object) -> None:
     with pytest.raises(Opaque):
-        marks({"x": [value]})
+        contents({"x": [value]})
     loop: list[Any] = []
     loop.append(loop)
     with pytest.raises(Opaque, match="contains itself"):
-        marks(loop)
+        contents(loop)
 
 
 class Unreadable(UserDict):
@@ -83,7 +75,6 @@ def made_for_inference() -> Tensor:
         lambda: Unreadable(x=1),
     ],
 )
-def test_a_batch_that_cannot_be_read_is_not_reused_and_raises_nothing(make: Callable[[], Any]) -> None:
+def test_a_batch_that_cannot_be_read_has_no_digest(make: Callable[[], Any]) -> None:
     batch = {"x": make()}
-    assert Batch.capture(0, batch).reuse_problem().startswith("cannot check whether")
     assert bool(Sample(batch).digest) == (make is made_for_inference)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 import torch
+from gridagent.train.state.small_state import SmallState
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
@@ -16,7 +17,6 @@ from torch import Tensor, nn
 from gridagent.train.rank.inventory import RankState, StateError
 from gridagent.train.state import packing
 from gridagent.train.state.packing import PackError, pack, put_back, unpack
-from gridagent.train.state.small_state import SmallState
 from gridagent.train.transport.pieces import TransferError
 from support.samples.transfers import move
 
