@@ -14,8 +14,8 @@ from gridctl.runbook.engine.outcome import understood
 PROVE_STEP, REFEREE_STEP = "prove", "referee"
 
 
-class _StoredProof(Proof, frozen=True):
-    """A reply, with what ranks added while a replica could stand in for them. The history still shows that."""
+class _StoredProof(Proof):
+    """A reply, with what ranks added while a replica could stand in for them. The history shows that."""
 
     no_replica: str = ""
     must_go_back: str = ""
