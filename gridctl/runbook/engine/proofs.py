@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire.proof import DIFFERS, IDENTICAL, NOT_CHECKED, Proof
@@ -14,9 +15,10 @@ from gridctl.runbook.engine.outcome import understood
 PROVE_STEP, REFEREE_STEP = "prove", "referee"
 
 
-class _StoredProof(Proof):
-    """A reply, with what ranks added while a replica could stand in for them. The history shows that."""
+class _OfReplica(msgspec.Struct, frozen=True):
+    """What stored replies say about a recovery from a replica. The history still shows that."""
 
+    rank: int = -1
     no_replica: str = ""
     must_go_back: str = ""
 
@@ -37,7 +39,7 @@ def run_proofs(plan: Plan, steps: Mapping[str, StepRun]) -> list[RankProof]:
 
 def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ()) -> list[RankProof]:
     """Return a proof for each rank; one without a verdict if its spare has not answered."""
-    proofs, seconds, found = list(understood(replies, _StoredProof)), list(understood(referee, Proof)), {}
+    proofs, seconds, found = list(understood(replies, Proof)), list(understood(referee, Proof)), {}
     for move in plan.moves:
         if move.rank in found:  # the second spare
             continue
@@ -57,7 +59,9 @@ def rank_proofs(plan: Plan, replies: Sequence[Any], referee: Sequence[Any] = ())
             proof = replace(
                 proof, second_spare=plan.moves[-1].target.node, outvoted=_outvoted(plan, spare, second)
             )
-        found[move.rank] = _with_rungs(proof, own, plan) if plan.traits.borrows else proof
+        found[move.rank] = (
+            _as_stored(_with_rungs(proof, own), replies, plan) if plan.traits.borrows else proof
+        )
     return list(found.values())
 
 
@@ -76,19 +80,22 @@ def _outvoted(plan: Plan, first: Proof, second: Proof) -> str:
     return "rank" if agree and first.arithmetic and second.arithmetic else ""
 
 
-def _with_rungs(proof: RankProof, replies: Sequence[_StoredProof], plan: Plan) -> RankProof:
+def _with_rungs(proof: RankProof, replies: Sequence[Proof]) -> RankProof:
     if not proof.holds:
         return proof
     if why := next((reply.no_recovery for reply in replies if reply.no_recovery), ""):
         return replace(proof, rungs=["swap"], obstacle=f"a kill needs a restart: {why}")
-    return _as_stored(replace(proof, rungs=["swap", "standby", "snapshot"]), replies, plan)
+    return replace(proof, rungs=["swap", "standby", "snapshot"])
 
 
-def _as_stored(proof: RankProof, replies: Sequence[_StoredProof], plan: Plan) -> RankProof:
+def _as_stored(proof: RankProof, replies: Sequence[Any], plan: Plan) -> RankProof:
     """Return a proof that has also tried a replica as it read then. Any other stays as it is."""
-    if why := next((reply.must_go_back for reply in replies if reply.must_go_back), ""):
+    if "snapshot" not in proof.rungs:
+        return proof
+    own = [reply for reply in understood(replies, _OfReplica) if reply.rank == proof.rank]
+    if why := next((reply.must_go_back for reply in own if reply.must_go_back), ""):
         return replace(proof, rungs=["swap", "snapshot"], obstacle=f"a kill goes back to a snapshot: {why}")
-    if why := next((reply.no_replica for reply in replies if reply.no_replica), ""):
+    if why := next((reply.no_replica for reply in own if reply.no_replica), ""):
         return replace(proof, obstacle=f"recovery from a replica: {why}")
     if any(call.args.get("donor") for step in plan.steps if step.name == PROVE_STEP for call in step.calls):
         return replace(proof, rungs=["swap", "standby", "replica", "snapshot"])
