@@ -238,7 +238,8 @@ class Protector:
     async def _name_buddies(self, job: Job) -> None:
         """Let the slots of a job without snapshots outlive a node. They stay among the job's own nodes."""
         fleet = self._fleet
-        with skip_if_refused(f"naming buddies for the slots of {job.name}", repeats=True):
+        what = f"naming buddies for the slots of {job.name}"
+        with contextlib.suppress(AgentError), skip_if_refused(what, repeats=True):  # it is tried again
             fleet.checks.may_start(job.name)
             job = await self._polled(job)
             names = {rank.node for rank in job.ranks}

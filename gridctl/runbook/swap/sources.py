@@ -152,7 +152,8 @@ def _newer_slots(
         for rank in job.ranks
     )
     best = next((one for one in sets if _step(one) <= reported), sets[0] if sets else {})
-    if of_standbys and _step(of_standbys) >= _step(best):  # it was compared with its rank in every step
+    # A standby was compared with its rank in every step.
+    if of_standbys and all(_step(of_standbys) >= _step(other) for other in (best, back) if other):
         return of_standbys
     return best if best and (back is None or _step(best) > _step(back)) else {}
 

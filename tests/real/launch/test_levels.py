@@ -37,7 +37,7 @@ SEGFAULT = "__import__('ctypes').string_at(0)"
 END_STEP = ("train/session.py", "        now_s = time.perf_counter()\n")
 HANDOVER = (
     "train/step/attempt.py",
-    "        self._failures = failures = runtime.registry.tolerate_failures()\n",
+    "        failures.leaves_together = True\n",
 )
 #: An error there leaves the saves to the framework.
 WITHOUT_ADAPTER = {

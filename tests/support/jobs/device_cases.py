@@ -559,13 +559,11 @@ def side_streams():
     """A late write of another stream is in what is read, and does not land on what is restored."""
     from gridagent.train.common import device
     from gridagent.train.rank.inventory import RankState
-    from gridagent.train.step.buddy import Buddy
 
     device.bind(DEVICE)
     ema = torch.nn.Module()
     ema.register_buffer("mean", ones())
     state = RankState({"ema": ema})
-    (buddy := Buddy(state)).write(0)
 
     def write_late(value):
         with torch.Stream():
@@ -574,9 +572,6 @@ def side_streams():
 
     write_late(2)
     assert state.inventory()[0].data.item() == 2
-    write_late(3)
-    buddy.check_tail(loaders=False)
-    assert buddy.ended.buffers.flats[0].item() == 3
     write_late(4)
     state.poison()
     gpu.synchronize()

@@ -1,4 +1,4 @@
-"""Detect in-place changes to a batch, since the batches of an aborted step are used again."""
+"""Tell batches apart by their content, whatever containers hold it."""
 
 import hashlib
 import sys

@@ -31,6 +31,8 @@ class Tables:
         self._optimizers = list(optimizers)
         self._dicts: list[Any] | None = None  #: the modules' attributes, and then their tables
         self._read_counts: Callable[[], tuple[int, ...]] = tuple
+        self._counts: tuple[int, ...] = ()
+        self._filled: list[Any] = []  #: the modules' tables that are not empty
         self._of_modules = self._read_modules()
         self._of_optimizers: list[Any] | None = None
         self._addresses: list[int] = []

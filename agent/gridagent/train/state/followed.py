@@ -52,6 +52,8 @@ class PlannedFingerprinter(Fingerprinter):
             return None
         roots, ways, owners, rest = self._plan
         objects = dict(zip(roots, map(root_named, roots), strict=True))
+        owner: Any
+        owner_class: Any
         plain = {}
         for name, owner_name, owner_class, how, key, kind in ways:
             if type(owner := objects[owner_name]) is not owner_class:

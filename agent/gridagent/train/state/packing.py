@@ -53,7 +53,7 @@ _DECODE_ERRORS = (
     msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError, RuntimeError, ArithmeticError,
     SyntaxError,
 )  # fmt: skip
-SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
+SCALARS: frozenset[type] = frozenset((bool, int, float, str, bytes, type(None)))
 
 
 class PackError(GridagentError):
@@ -148,7 +148,7 @@ _PARAMETER = _name(nn.Parameter)
 def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
     kind = type(value)
     if kind is dict:  # the commonest kinds come first, and take no slow `isinstance`
-        pairs = []
+        pairs: list[Any] = []
         for key, item in value.items():
             if type(key) is not str:
                 return ["d", _pairs(value, tensors, path, pairs)]

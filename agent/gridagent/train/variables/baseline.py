@@ -74,6 +74,8 @@ class Baseline:
         self.index.taken = set(self.nodes)
         self.misses = 0  #: counts the changes that scans had missed
         self._start: tuple[str, bytes] | None = None
+        #: With the number of hot nodes and the registered objects for which it was made.
+        self._quick: tuple[QuickChanges, int, weakref.ref[Registered]] | None = None
         self._sort(())
 
     def start(self) -> tuple[str, bytes]:
@@ -171,8 +173,7 @@ class Baseline:
     def _sort(self, hot: Collection[Node]) -> None:
         """Sort the nodes into those that are compared in one pass, and the hot ones, which are read."""
         self._hot = dict.fromkeys(hot)
-        #: With the number of hot nodes and the registered objects for which it was made.
-        self._quick: tuple[QuickChanges, int, weakref.ref[Registered]] | None = None
+        self._quick = None
         cold: list[tuple[Node, Collection[Any]]] = []
         for node in self.nodes.values():
             views = None if node.sample is not None else node.kind.views(node.value)

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 import torch
-from gridagent.train.state.small_state import SmallState
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from gridagent.train.rank.inventory import RankState, StateError
+from gridagent.train.rank.small_state import SmallState
 from gridagent.train.state import packing
 from gridagent.train.state.packing import PackError, pack, put_back, unpack
 from gridagent.train.transport.pieces import TransferError

@@ -5,12 +5,12 @@ import warnings
 import pytest
 import torch
 import torch.distributed as dist
-from gridagent.train.state.small_state import SmallState
 from torch import nn
 
 from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Stager, StagingBuffer
 from gridagent.train.rank.inventory import RankState, StateError, digests, local
+from gridagent.train.rank.small_state import SmallState
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.state.tensors import parts
 from gridagent.train.transport import partial

@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from gridagent.train.state.small_state import GradientReset, SmallState
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
 from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.rank.inventory import RankState, digests
+from gridagent.train.rank.small_state import GradientReset, SmallState
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.ring import ring_of
 
