@@ -1,6 +1,6 @@
 """Copy many small host tensors into a slot as plain memory. Torch takes longer to begin than this to end."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ctypes import c_char
 from itertools import repeat
 from operator import attrgetter, setitem
@@ -15,6 +15,7 @@ from gridagent.train.variables.arrays import USUAL_DTYPES
 _TENSOR_BYTES_MAX = 128 << 10
 _WHOLE = slice(None)
 _nbytes = attrgetter("nbytes")
+_set_item: Callable[..., None] = setitem
 
 
 class DirectCopy:
@@ -44,7 +45,7 @@ class DirectCopy:
             self._sources = self._views_of(tensors)
         if not self._sources or not all(map(Tensor.is_contiguous, tensors)):
             return False
-        any(map(setitem, self._targets[index], repeat(_WHOLE), self._sources))
+        any(map(_set_item, self._targets[index], repeat(_WHOLE), self._sources))
         return True
 
     def _views_of(self, tensors: list[Tensor]) -> list[memoryview]:
