@@ -573,6 +573,7 @@ class Session:
             self._skips.prepare()
             self.attempts.between_steps()
             self._guard_repeated_save()
+            self.attempts.end_step_returns()
 
     def _guard_repeated_save(self) -> None:
         if self.runtime.is_owner and self.resuming is None:

@@ -173,11 +173,11 @@ def main() -> None:
                 optimizer.zero_grad()
                 record.wrote(session, loss)
                 session.end_step(loss=loss)  # gridctl
-                record.stepped = True
+                session.stepped = True  # not among the variables, like a framework's own
             if record.over(session):
                 break
             # As in a framework: a rank that repeats a step does not evaluate again, its new peer does.
-            if "eval" in words and vars(record).pop("stepped", False):
+            if "eval" in words and vars(session).pop("stepped", False):
                 with torch.no_grad():
                     model(torch.ones(2, WIDTH, device=DEVICE))
     record.done(session)

@@ -23,6 +23,7 @@ from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.rank.small_state import GradientReset
 from gridagent.train.step.between_steps import CollectiveLog
+from gridagent.train.step.block_rest import BlockRest
 from gridagent.train.step.ddp import can_disarm, disarm
 from gridagent.train.step.eligibility import all_eligible, ineligible_reason
 from gridagent.train.step.fsdp import forget_step, make_eval_reset
@@ -96,6 +97,7 @@ class Attempts:
         self._stray_loaders = StrayLoaders(runtime.state)
         self._calls_between = CallsBetweenSteps(runtime.registry)
         self._gradients = GradientReset(runtime.state)
+        self._block_rest = BlockRest(runtime.state)
 
         # How the steps run.
         self.used = False  #: the script calls `attempt`
@@ -114,6 +116,7 @@ class Attempts:
         # Where the training thread is.
         self._step = _Step()
         self._inside = False
+        self._is_exiting = False
         self._fed_now = False  #: the running attempt got its batch from `batches`
         self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
         self.blocked_between = False  #: it is blocked in a collective between two steps
@@ -206,7 +209,10 @@ class Attempts:
         ends_step = self.ends_step
         self.ends_step = None
         failures = self._failures
+        self._is_exiting = True
         try:
+            if error is None:
+                self._block_rest.block_ended()
             if ends_step and error is None:
                 try:
                     ends_step()
@@ -217,7 +223,7 @@ class Attempts:
                 self._runtime.written_files.block_ended()
             return failures is not None and self._leave(failures, error)
         finally:
-            self._inside = False
+            self._inside = self._is_exiting = False
             if failures is not None:
                 failures.armed = False
 
@@ -290,6 +296,11 @@ class Attempts:
                 if (shares := self._runtime.state.shares).advanced:
                     shares.settle(shares.now)
         self._step = _Step()
+
+    def end_step_returns(self) -> None:
+        """Call it as the script gets control back from `end_step`."""
+        if self.enabled and not (self._is_exiting or self.adapter_repeats_step):
+            self._block_rest.step_ended()
 
     def between_steps(self) -> None:
         """Start recording the script's collectives from this boundary until its next attempt."""
@@ -380,8 +391,8 @@ class Attempts:
         self.loop_blocker = why
 
     def _why_loop_cannot_resume(self) -> str:
-        if self.adapter_repeats_step or self._step.stage is Stage.NOT_BEGUN:
-            return ""
+        if self.adapter_repeats_step or self._step.stage is Stage.NOT_BEGUN or self._block_rest.blocker:
+            return self._block_rest.blocker
         return self._loop_check.resume_blocker(self._step.attempts, self._step.fed_attempts)
 
     def _leave(self, failures: FailureHandler, error: BaseException | None) -> bool:

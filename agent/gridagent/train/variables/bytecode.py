@@ -10,6 +10,8 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 _NO_NEXT = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_WITHOUT_EFFECT = frozenset(("POP_TOP", "NOP", "LOAD_CONST", "PRECALL", "SWAP", "EXTENDED_ARG"))
+_LEAVES = frozenset(("CALL", "RETURN_VALUE", "RETURN_CONST"))
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 #: With these, code can read any variable.
 _DYNAMIC = frozenset(("locals", "globals", "vars"))
@@ -40,6 +42,18 @@ def position_in(code: CodeType, offset: int) -> Position:
 def is_in_loop(code: CodeType, offset: int) -> bool:
     """Return whether an instruction is within a `for` or a `while`."""
     return any(op.opcode in _JUMPS and op.argval <= offset < op.offset for op in dis.get_instructions(code))
+
+
+def is_last_in_block(code: CodeType, offset: int) -> bool:
+    """Return whether the call at `offset` is the last statement of a `with` block, or of its function."""
+    following = (op for op in dis.get_instructions(code) if op.offset > offset)
+    target = 0
+    for op in following:
+        if op.opname == "JUMP_FORWARD" and op.offset >= target:
+            target = op.argval
+        elif op.offset >= target and op.opname not in _WITHOUT_EFFECT:
+            return op.opname in _LEAVES  # nothing to call has been loaded, so a call is that of `__exit__`
+    return False
 
 
 @functools.lru_cache(maxsize=256)
