@@ -29,6 +29,7 @@ class Hostile:
     wrap: Callable[[Any], Any] = lambda loader: loader
     after_epoch: Callable[[], None] = lambda: None
     behind: Callable[[], None] = lambda: None  #: after each attempt, before the next batch
+    rest: Callable[[], None] = lambda: None  #: after `end_step`, within the attempt
     micro_batches: int = 1
 
 
@@ -219,7 +220,7 @@ def _schedule(optimizer: Any) -> Any:
 
 
 @kind
-def behind(what: str) -> Hostile:
+def behind(what: str, where: str = "behind") -> Hostile:
     """The script changes its state after the attempt; after an aborted step that code runs a second time."""
     model = DDP(net())
     optimizer = adamw(model)
@@ -238,7 +239,7 @@ def behind(what: str) -> Hostile:
             parameter.data.mul_(0.999)
 
     done = {"schedule": schedule.step, "rate": lower, "moments": damp, "data": decay}
-    return Hostile(Training(model, optimizer, more={"schedule": schedule}), behind=done[what])
+    return Hostile(Training(model, optimizer, more={"schedule": schedule}), **{where: done[what]})
 
 
 @kind
@@ -358,6 +359,7 @@ def main() -> None:
                     training.optimizer.zero_grad()
                     record.wrote(session, loss)
                     session.end_step(loss=loss)
+                    hostile.rest()
             hostile.behind()
             if session.step >= record.STEPS:
                 break

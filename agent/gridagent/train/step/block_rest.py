@@ -10,6 +10,8 @@ from itertools import chain
 from types import FrameType
 from typing import Any
 
+from torch import Tensor
+
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.rank.saved_objects import save_trees, version_mark
 from gridagent.train.state.optimizers import plain_groups
@@ -80,7 +82,9 @@ def _registered_marks(state: RankState) -> Iterator[tuple[_Part, Any]]:
     for name, saved in save_trees(state).items():
         yield (name, None), saved.packed
     for name, optimizer in state.optimizers.items():
-        yield (name, None), pack(plain_groups(optimizer), [])
+        values = chain.from_iterable(map(dict.values, optimizer.state.values()))
+        moments = [version_mark(value) for value in values if isinstance(value, Tensor)]
+        yield (name, None), (pack(plain_groups(optimizer), []), moments)
 
 
 def _variable_marks(state: RankState, known: set[str] | None) -> Iterator[tuple[_Part, Any]]:
