@@ -52,6 +52,8 @@ CASES = [
     (job_of("inplace", "obj"), "kill:late:9:1", "recovered", ""),
     (job_of("loop", "plain"), "kill:late:9:1", "ended", "did not come through session.batches()"),
     (job_of("loop", "draw"), "kill:late:9:1", "ended", "did not come through session.batches()"),
+    (job_of("behind", "schedule", "rest"), "kill:late:9:1", "ended", "make end_step() the last line"),
+    (job_of("behind", "moments", "rest"), "kill:late:9:1", "ended", "make end_step() the last line"),
     (job_of("epoch"), "kill:late:12:1", "recovered", ""),
 ]
 
