@@ -146,16 +146,20 @@ def _newer_slots(
     of_standbys = next((one for one in sets if _are_held(one, dead)), {})
     if request.source == STANDBY:
         return of_standbys
-    # Only a repeated step whose losses are known can show state that no copy holds. That is worth one step.
-    reported = min(
-        rank.step - 1 if rank.state == "standing" else max(rank.step, stored.streamed_steps.get(rank.rank, 0))
-        for rank in job.ranks
-    )
+    reported = _last_reported_step(job, stored)
     best = next((one for one in sets if _step(one) <= reported), sets[0] if sets else {})
     # A standby was compared with its rank in every step.
     if of_standbys and all(_step(of_standbys) >= _step(other) for other in (best, back) if other):
         return of_standbys
     return best if best and (back is None or _step(best) > _step(back)) else {}
+
+
+def _last_reported_step(job: Job, stored: StoredSnapshots) -> int:
+    """Only a repeated step whose losses are known can show state that no copy holds. It is worth one step."""
+    return min(
+        rank.step - 1 if rank.state == "standing" else max(rank.step, stored.streamed_steps.get(rank.rank, 0))
+        for rank in job.ranks
+    )
 
 
 def _is_believed(

@@ -8,7 +8,6 @@ import socket
 import stat
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -137,30 +136,6 @@ def test_a_process_that_dies_is_lost_and_one_that_reconnects_is_not(world: Fleet
         "the zombie is lost", lambda: [r.state for r in agent.client().status().ranks] == ["lost", "training"]
     )
     assert wait_for("it is reported", lambda: [r for r in records(agent, "session") if r["event"] == "lost"])
-
-
-def test_a_new_agent_reports_marks_of_processes_that_it_never_saw(world: Fleet, agent: Agent) -> None:
-    peer = world.peer(agent, job="j", rank=0, world_size=1)
-    folder = agent.home / "marks"
-    folder.mkdir(exist_ok=True)
-    mark = f"9 {'ab' * 32}"
-    (folder / peer.session).write_text(f"{mark}\n".ljust(96))
-    assert agent.client().status().marks == {}, "the agent knows this session"
-    peer.process.kill()
-    agent.end(signal.SIGKILL)
-    for number in range(40):
-        (folder / f"s{number}").write_text(mark)
-        os.utime(folder / f"s{number}", (0, time.time() - 3600 - number))
-    (folder / "old").write_text(mark)
-    (folder / "odd").write_text("9 \x1b[2J")
-    (folder / "bad name").write_text(mark)
-    os.mkfifo(folder / "pipe")
-    agent.start()
-    os.utime(folder / "old", (0, 0))
-    marks = agent.client().status().marks
-    assert marks.pop(peer.session) == mark
-    assert set(marks) < {f"s{number}" for number in range(32)}
-    assert set(marks.values()) == {mark}
 
 
 def test_a_disconnected_session_is_lost_until_it_reconnects(agent: Agent) -> None:

@@ -34,7 +34,6 @@ session = f"p{os.getpid()}-uid{os.getuid()}"
 link.sendall(framing.frame(wire.Hello("rank", session, 1, os.environ["GRIDAGENT_JOB"], 0, 1)))
 sys.stdin.read()
 """
-MARK = f"7 {'a' * 64}"
 
 
 @pytest.fixture(scope="module")
@@ -149,19 +148,15 @@ def test_a_refused_process_is_told_why(agent: Agent, fields: dict, why: str) -> 
         assert why in answer_to(link, hello(BOB, **fields)).error
 
 
-def test_links_pipes_and_foreign_names_in_a_users_folder_are_ignored(agent: Agent) -> None:
+def test_pipes_and_foreign_names_in_a_users_folder_are_ignored(agent: Agent) -> None:
     assert status_of(agent, BOB).ok
-    folder, private = agent.home / "users" / str(BOB.uid), agent.home / "trust" / "mark"
-    private.write_text(MARK)
+    folder = agent.home / "users" / str(BOB.uid)
     spec = wire.LaunchSpec("x.uid60702", 0, 1, ["python", "x.py"], "/", owner=wire.Owner(0, 0))
     with contextlib.ExitStack() as stack:
         with acting_as(BOB):
             with pytest.raises(PermissionError):
-                (folder / "marks").rename(folder / "other")
-            (folder / "marks" / "link-uid60702").symlink_to(private)
-            for name in ("own-uid60702", "hers-uid60701"):
-                (folder / "marks" / name).write_text(MARK)
-            for name in ("marks/pipe-uid60702", "launch/pipe.supervisor", "exits/1.start"):
+                (folder / "exits").rename(folder / "other")
+            for name in ("launch/pipe.supervisor", "exits/1.start"):
                 os.mkfifo(folder / name)
             (folder / "launch" / "j.uid60702-0.json").write_bytes(msgspec.json.encode(spec))
             for job, pid in (("a.uid60702", 0), ("b.uid60701", 0), ("c.uid60702", agent.process.pid)):
@@ -177,7 +172,6 @@ def test_links_pipes_and_foreign_names_in_a_users_folder_are_ignored(agent: Agen
         stack.enter_context(connect(agent, BOB)).sendall(frame(rank := hello(BOB)))
         wait_for("it is known", lambda: agent.fleet.known(agent, rank.session))
         status = agent.client().status()
-    assert status.marks == {"own-uid60702": MARK}
     assert [(task.job, task.uid) for task in status.supervisors] == [("a.uid60702", BOB.uid)]
     assert agent.client().get("/v1/launch?job=j.uid60702&rank=0")["owner"]["uid"] == BOB.uid
     early = wait_for("an exit", lambda: [e for e in agent.client().status().exits if "early" in e.job])

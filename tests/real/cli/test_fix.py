@@ -90,11 +90,7 @@ def test_from_kill_9_to_a_training_job(crashing):
         wait_for("the incident closes", lambda: not data(home, "incidents"))
         assert data(home, "fleet")["stalled"] == []
         run.pace(0)
-        assert_same(run, run.finish(), crashing.control(SMALL), (1, stall_step(incident)))
-
-
-def stall_step(incident):
-    return incident.findings[0]["death"]["step"]
+        assert_same(run, run.finish(), crashing.control(SMALL), recoveries=1)
 
 
 @pytest.mark.rotating

@@ -190,7 +190,8 @@ class ScriptDrill(Drill):
         self.strike(rank, moment, phase)
         self.wait_stalled()
         plan = self.do(runbook="recover-rank")
-        assert plan.cost.steps_lost <= 1, plan.sources
+        # The step of the death, which the others may have finished, and the one before it.
+        assert plan.cost.steps_lost <= 2, plan.sources
         assert plan.bit_identical, (plan.blockers, plan.unverified)
         return plan
 

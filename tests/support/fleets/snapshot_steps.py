@@ -6,6 +6,9 @@ from pathlib import Path
 from support.fleets.agents import wait_for
 from support.fleets.one_line import Launcher, Training, Workstation
 
+#: The ranks meet every few steps, and report what they have agreed on a moment later.
+_AGREEING_STEPS = 12
+
 
 def _snapshot_steps(launcher: Launcher) -> dict[Path, int]:
     """Return the step of each snapshot in a node's memory."""
@@ -47,7 +50,16 @@ def wait_for_budget(machine: Workstation) -> None:
 
 def wait_for_slots(machine: Workstation) -> int:
     """Return the steps between the job's slots, once all its ranks take them."""
-    wait_for_budget(machine)  # until then every step gets one
+
+    def steps_with_budget() -> list[int]:
+        """Until a live job has its budget, every step gets a slot."""
+        ranks = (machine.data("jobs", "train") or {}).get("ranks", [])
+        reports = [rank["protection"] for rank in ranks if rank["protection"].get("attempts")]
+        shares = [(one["replication"] or {}).get("cadence", {}).get("slot_share") for one in reports]
+        return [rank["step"] for rank in ranks] if all(shares) else []
+
+    first = max(wait_for("all ranks have the budget", steps_with_budget))
+    wait_for("they have agreed on it", lambda: min(steps_with_budget(), default=0) > first + _AGREEING_STEPS)
     return wait_for("all ranks take slots", lambda: _least(machine, "slot_steps"))
 
 
