@@ -56,13 +56,15 @@ def test_buffers_that_change_after_the_update_come_back(fleet):
 
 
 @pytest.mark.rotating
-def test_a_loader_that_forgets_its_epoch_is_found_by_the_repeated_step(fleet):
+def test_a_loader_that_forgets_its_epoch_is_named_by_the_new_process(fleet):
     with script(fleet, loop("forgetful")) as it:
         it.spare()
         it.strike(1)
         it.wait_stalled()
         run = it.apply(it.plan(node="n2"))
-        wait_for("the verdict", lambda: it.client.get("run", run.id, Run).repeats == "differs")
+        wait_for("the verdict", lambda: it.client.get("run", run.id, Run).identity == "no")
+        assert "forgetful().loader.passes" in it.run.logs()
+        assert "not inside that function" not in it.run.logs(), "`end_step` is called through a wrapper"
 
 
 @pytest.mark.matrix

@@ -173,11 +173,9 @@ def main() -> None:
                 optimizer.zero_grad()
                 record.wrote(session, loss)
                 session.end_step(loss=loss)  # gridctl
-                session.stepped = True  # not among the variables, like a framework's own
             if record.over(session):
                 break
-            # As in a framework: a rank that repeats a step does not evaluate again, its new peer does.
-            if "eval" in words and vars(session).pop("stepped", False):
+            if "eval" in words:
                 with torch.no_grad():
                     model(torch.ones(2, WIDTH, device=DEVICE))
     record.done(session)

@@ -16,7 +16,7 @@ from gridagent.train.rank.inventory import RankState
 from gridagent.train.rank.saved_objects import save_trees, version_mark
 from gridagent.train.state.optimizers import plain_groups
 from gridagent.train.state.packing import pack
-from gridagent.train.variables.bytecode import is_last_in_block, position_in
+from gridagent.train.variables.bytecode import Next, after_call, position_in
 from gridagent.train.variables.records import ROOT
 
 #: So many steps are compared. A line that runs only in later steps is missed.
@@ -35,6 +35,7 @@ class BlockRest:
         self._state = state
         self._steps_left = _COMPARED_STEPS
         self._caller: FrameType | None = None  #: of `end_step`, until the block ends
+        self._returns = False  #: at once, so only the use of its result can change anything
         self._before: dict[_Part, Any] = {}
         self.blocker = ""  #: why the rank cannot go back; "" if no reason is known
 
@@ -45,7 +46,8 @@ class BlockRest:
             return
         self._steps_left -= 1
         caller = _script_frame()
-        if caller and not is_last_in_block(caller.f_code, caller.f_lasti):
+        if caller and (following := after_call(caller.f_code, caller.f_lasti)) is not Next.END_OF_BLOCK:
+            self._returns = following is Next.RETURN
             self._before = self._read()
             self._caller = caller if self._before else None
 
@@ -54,7 +56,7 @@ class BlockRest:
         if (caller := self._caller) is None:
             return
         self._caller = None
-        unread = position_in(caller.f_code, caller.f_lasti).dead
+        unread = frozenset() if self._returns else position_in(caller.f_code, caller.f_lasti).dead
         known = {name for name, _ in self._before}
         changed = [
             f"`{name}`" if key is None else f"`{key}` of `{name}`"
@@ -62,7 +64,10 @@ class BlockRest:
             if mark != self._before.get((name, key)) and key not in unread
         ]
         self._before = {}
-        if changed:
+        self._state.variables.note_inner_calls(are_over=not changed)
+        if changed and self._returns:  # a rank that goes back reports that function as missed
+            self._steps_left = 0
+        elif changed:
             self.blocker = (
                 f"the script changes {', '.join(changed[:_NAMED_MAX])} after session.end_step(), within the"
                 " attempt: make end_step() the last line of the block"

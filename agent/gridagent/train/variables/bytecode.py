@@ -2,6 +2,7 @@
 
 import bisect
 import dis
+import enum
 import functools
 import inspect
 import sys
@@ -11,11 +12,18 @@ from typing import Any, NamedTuple
 
 _NO_NEXT = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _WITHOUT_EFFECT = frozenset(("POP_TOP", "NOP", "LOAD_CONST", "PRECALL", "SWAP", "EXTENDED_ARG"))
-_LEAVES = frozenset(("CALL", "RETURN_VALUE", "RETURN_CONST"))
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 #: With these, code can read any variable.
 _DYNAMIC = frozenset(("locals", "globals", "vars"))
 _SUSPENDS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+
+class Next(enum.Enum):
+    """What a function does after a call."""
+
+    END_OF_BLOCK = enum.auto()  #: it leaves a `with` block
+    RETURN = enum.auto()
+    STATEMENT = enum.auto()
 
 
 class Loop(NamedTuple):
@@ -44,16 +52,18 @@ def is_in_loop(code: CodeType, offset: int) -> bool:
     return any(op.opcode in _JUMPS and op.argval <= offset < op.offset for op in dis.get_instructions(code))
 
 
-def is_last_in_block(code: CodeType, offset: int) -> bool:
-    """Return whether the call at `offset` is the last statement of a `with` block, or of its function."""
+def after_call(code: CodeType, offset: int) -> Next:
+    """Return what follows the call at `offset`."""
     following = (op for op in dis.get_instructions(code) if op.offset > offset)
     target = 0
     for op in following:
         if op.opname == "JUMP_FORWARD" and op.offset >= target:
             target = op.argval
         elif op.offset >= target and op.opname not in _WITHOUT_EFFECT:
-            return op.opname in _LEAVES  # nothing to call has been loaded, so a call is that of `__exit__`
-    return False
+            if op.opname == "CALL":  # nothing to call has been loaded, so it is `__exit__`
+                return Next.END_OF_BLOCK
+            return Next.RETURN if op.opname.startswith("RETURN_") else Next.STATEMENT
+    return Next.STATEMENT
 
 
 @functools.lru_cache(maxsize=256)

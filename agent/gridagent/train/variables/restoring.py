@@ -83,6 +83,8 @@ class VariableRestorer:
         tag, _, attributes, items, content = record
         kind, change = kinds.BY_TAG[tag], self._wanted.changes.get(name)
         if isinstance(own, Frame) and own.frame is None:
+            if self._around.stack.are_inner_calls_over:
+                return
             raise ValueError("this process is not inside that function")
         if name in self._made or (change and change[0]):
             change = record

@@ -84,6 +84,7 @@ class Stack:
     """The script's frames beneath the caller, by names that are equal in all processes."""
 
     def __init__(self) -> None:
+        self.are_inner_calls_over = False  #: so a rank that has left its `attempt` block need not be in them
         self.packages: set[str] = set()  #: installed, but they have the training loop
         self.dead: dict[int, frozenset[str]] = {}  #: by the id of a running module's globals
         self._frames: dict[str, Frame] = {}

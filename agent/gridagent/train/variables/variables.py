@@ -181,6 +181,10 @@ class Variables:
                 _PARAMETERS_SHARE * self.effort
             )
 
+    def note_inner_calls(self, *, are_over: bool) -> None:
+        """`are_over`: the calls between the `attempt` block and `end_step` change nothing afterwards."""
+        self._around.stack.are_inner_calls_over = are_over
+
     def note_hidden_writes(self, kind: type = object) -> None:
         """Find the writes that a tensor's version does not show."""
 

@@ -9,7 +9,7 @@ from torch import nn
 
 from gridagent.train.rank.inventory import RankState
 from gridagent.train.step.block_rest import BlockRest
-from gridagent.train.variables.bytecode import is_last_in_block
+from gridagent.train.variables.bytecode import Next, after_call
 
 SCRIPT = """
 def train(rest):
@@ -90,7 +90,7 @@ def test_the_last_statement_of_a_block_is_told_from_others(body, is_last):
 
     def ask():
         caller = sys._getframe(1)
-        answers.append(is_last_in_block(caller.f_code, caller.f_lasti))
+        answers.append(after_call(caller.f_code, caller.f_lasti) is Next.END_OF_BLOCK)
 
     script = {"ask": ask, "block": contextlib.nullcontext}
     exec(f"def train():\n with block():\n  {body}\n print(2)\nfor _ in range(20): train()", script)
