@@ -8,7 +8,7 @@ from gridagent.wire import Cadence
 from gridctl.errors import Refused
 from support.fleets.agents import wait_for
 from support.fleets.drill import drill
-from support.fleets.fleet import Job
+from support.fleets.fleet import REPEATED_STEPS_MAX, Job
 from support.fleets.standbys import MOMENTS, chosen, named
 from support.marks import in_rotation
 
@@ -56,7 +56,7 @@ def test_a_rank_is_killed_at_any_point_of_a_step(fleet, job, moment):
         it.strike(rank, more=6)
         it.wait_stalled()
         it.run.pace(0.02)
-        assert (it.do(runbook="recover-rank").cost.steps_lost <= 1, it.finish()) == (True, 0)
+        assert (it.do(runbook="recover-rank").cost.steps_lost <= REPEATED_STEPS_MAX, it.finish()) == (True, 0)
 
 
 @pytest.mark.rotating

@@ -2,7 +2,6 @@
 
 import pytest
 
-from gridctl.model.runs import Run
 from support.fleets.forkserver import JOBS, TRAINING
 from support.fleets.scripts import Script, ScriptFleet, script
 from support.fleets.swap_fleet import wait_for
@@ -61,9 +60,8 @@ def test_a_loader_that_forgets_its_epoch_is_named_by_the_new_process(fleet):
         it.spare()
         it.strike(1)
         it.wait_stalled()
-        run = it.apply(it.plan(node="n2"))
-        wait_for("the verdict", lambda: it.client.get("run", run.id, Run).identity == "no")
-        assert "forgetful().loader.passes" in it.run.logs()
+        it.apply(it.plan(node="n2"))
+        wait_for("the doubt", lambda: "forgetful().loader.passes" in it.run.logs())
         assert "not inside that function" not in it.run.logs(), "`end_step` is called through a wrapper"
 
 

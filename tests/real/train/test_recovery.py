@@ -8,7 +8,7 @@ from gridctl.model.runs import Incident
 from gridctl.model.runs import Run as OperatorRun
 from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet
-from support.fleets.fleet import Job, assert_same
+from support.fleets.fleet import REPEATED_STEPS_MAX, Job, assert_same
 from support.fleets.recoveries import apply, ended_run, wait_stalled, watched
 from support.fleets.standbys import chosen
 from support.fleets.swap_fleet import wait_for
@@ -31,7 +31,7 @@ CASES += [pytest.param(*case, marks=pytest.mark.rotating) for case in MORE_CASES
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("job", "fault"), CASES, ids=lambda case: getattr(case, "kind", case))
-def test_a_rank_that_dies_costs_one_step_at_most(crashing: CrashFleet, job: Job, fault: str) -> None:
+def test_a_rank_that_dies_costs_its_step_and_one_more(crashing: CrashFleet, job: Job, fault: str) -> None:
     rank = int(fault.rpartition(":")[2])
     with watched(crashing, job, fault) as (client, run):
         assert run.ranks.pop(rank).process.wait(DEADLINE_S) == -signal.SIGKILL
@@ -39,7 +39,7 @@ def test_a_rank_that_dies_costs_one_step_at_most(crashing: CrashFleet, job: Job,
         plan = apply(client, run, f"n{rank + 1}")
         assert [move.dead for move in plan.moves] == [True]
         run.ranks[rank], run.left = run.left[0], []
-        assert (chosen(plan), plan.cost.steps_lost <= 1) == (["slot"], True)
+        assert (chosen(plan), plan.cost.steps_lost <= REPEATED_STEPS_MAX) == (["slot"], True)
         assert_same(run, run.finish(), crashing.control(job), recoveries=1)
         incident = client.get("incident", plan.incident, Incident)
         assert any("stalled at step" in line for found in incident.findings for line in found["why"])

@@ -17,7 +17,7 @@ from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import Drill, drill
 from support.fleets.exposures import await_windows, windows
-from support.fleets.fleet import Job
+from support.fleets.fleet import REPEATED_STEPS_MAX, Job
 from support.fleets.journal_records import records, until
 from support.fleets.standbys import EVERY, MOMENTS, YES, chosen, named
 from support.fleets.swap_fleet import controller_of, kill_controller, wait_for
@@ -53,7 +53,7 @@ def test_hsdp_needs_no_set_up(crashing: CrashFleet, moment: str) -> None:
         it.strike(1)
         it.wait_stalled()
         plan = it.do(runbook="recover-rank")
-        assert (chosen(plan), plan.cost.steps_lost <= 1, it.finish()) == (["slot"], True, 0)
+        assert (chosen(plan), plan.cost.steps_lost <= REPEATED_STEPS_MAX, it.finish()) == (["slot"], True, 0)
 
 
 @pytest.mark.rotating

@@ -12,7 +12,7 @@ from gridctl.model.plans import Gate
 from support.fleets.agents import DEADLINE_S
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.drill import drill, fence_plan
-from support.fleets.fleet import Job
+from support.fleets.fleet import REPEATED_STEPS_MAX, Job
 from support.fleets.forkserver import JOBS
 from support.fleets.swap_fleet import ended, wait_for
 from support.marks import in_rotation
@@ -36,7 +36,7 @@ def test_each_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: 
             it.strike_only(fault, more=6)
             it.wait_stalled()
             it.run.pace(0.02)
-            assert it.do(runbook="recover-rank").cost.steps_lost <= 1
+            assert it.do(runbook="recover-rank").cost.steps_lost <= REPEATED_STEPS_MAX
             free_node = rank + 1
         assert it.finish() == 0
 

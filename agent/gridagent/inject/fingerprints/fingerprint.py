@@ -92,7 +92,13 @@ class Fingerprinter:
         self.changed_elements = {name: values.elements[name] for name in variables if name in values.elements}
         # Those that keep changing come first, and among them those that are nearest to the script.
         ranked = sorted(variables, key=lambda name: (self._last.get(name) == variables[name], len(name)))
-        self._followed = values.ways_to([*ranked[:_FOLLOWED_MAX], *values.files])
+        # A loader's state_dict may lack a counter that has not changed yet, such as its epoch.
+        counters = [
+            name
+            for name, value in values.plain.items()
+            if type(value) is int and values.owners[name] in values.stateful_loaders
+        ]
+        self._followed = values.ways_to([*ranked[:_FOLLOWED_MAX], *counters[:_FOLLOWED_MAX], *values.files])
         self._last = variables
         return {**of_training_state(subject), VARIABLES: variables, FILES: _files(values), DATA: self._data}
 

@@ -63,6 +63,7 @@ class Values:
         self._holders: dict[str, str] = {}  #: the same for objects and open files
         self.elements: dict[str, int] = {}  #: of the tensors of floats
         self.objects: set[str] = set()
+        self.stateful_loaders: set[str] = set()  #: the objects among them that restore their own position
         self.skipped: dict[str, int] = {}  #: the ids of the skipped objects that it has met
         self.files: dict[str, open_files.Place] = {}
         self.data: dict[str, object] = {}  #: loaders and data sets
@@ -75,6 +76,8 @@ class Values:
         while self._todo and len(self.objects) < _OBJECTS_MAX:
             owner, value = self._todo.popleft()
             self.objects.add(owner)
+            if hasattr(type(value), "load_state_dict") and hasattr(type(value), "__iter__"):
+                self.stateful_loaders.add(owner)
             with contextlib.suppress(RuntimeError):  # another thread is changing it
                 for suffix, part in self._parts_of(value):
                     name = owner + suffix if owner else suffix.lstrip(".")

@@ -299,7 +299,11 @@ class Attempts:
 
     def end_step_returns(self) -> None:
         """Call it as the script gets control back from `end_step`."""
-        if self.enabled and not (self._is_exiting or self.adapter_repeats_step):
+        if not self.enabled or self.adapter_repeats_step:
+            return
+        if self._is_exiting:
+            self._runtime.state.variables.note_inner_calls(are_over=True)
+        else:
             self._block_rest.step_ended()
 
     def between_steps(self) -> None:
