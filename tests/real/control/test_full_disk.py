@@ -113,7 +113,8 @@ def test_a_filling_disk_is_reported_and_a_standby_takes_over_on_full_ones(fleet:
         plan = it.wait_recovered()
         assert any("n4 is unmonitored" in note for note in plan.notes)
         assert [source.name for source in plan.sources if source.chosen] == ["standby"]
-        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+        assert plan.cost.steps_lost <= 1, "the step of the death, which the others may have finished"
+        assert it.finish() == 0
 
         still_open = [found.node for found in incidents() if found.node and found.state == "open"]
         assert sorted(still_open) == sorted(fleet.agents), "the takeover has freed no space"
