@@ -113,6 +113,7 @@ class Snapshots:
         self._host_copy: HostCopy[StateEntry] | None = None
         self._storing: threading.Thread | None = None
         self._pause = Stopwatch()  #: what the last snapshot has cost the training thread
+        self._last_step = -1  #: of the newest snapshot
         self._tried_generation = -1  #: of the last snapshot that all ranks began together
         #: An error is reported in `last_error`, and the next snapshot is tried all the same.
         self.guard = ErrorBoundary("snapshot", self._set_error, logs=False)
@@ -279,6 +280,10 @@ class Snapshots:
             return replace(own, next_step=min(own.next_step, self._runtime.step + _SETTLING_STEPS))
         return own
 
+    def has_present_step(self) -> bool:
+        """Return whether a slot or a snapshot was taken at this boundary."""
+        return self._runtime.step in (self.slots.last_step, self._last_step)
+
     def step_aborted(self) -> None:
         """Make sure that a recovery finds only slots that it may use."""
         self.slots.step_aborted()
@@ -343,6 +348,7 @@ class Snapshots:
         """Begin a snapshot. With an `agreement`, all ranks call this, and renew their slots' basis."""
         runtime = self._runtime
         began_s = time.monotonic()
+        self._last_step = runtime.step
         self.own_saves.note_caught_up(began_s)
         self._meter.snapshot_began()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.generation, runtime.step)

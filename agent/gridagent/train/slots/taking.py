@@ -37,13 +37,14 @@ from gridagent.train.rank.inventory import (
     StateError,
     tree_entries,
 )
+from gridagent.train.rank.peek import Peek
 from gridagent.train.rank.quick_inventory import QuickInventory, StructureChanged
 from gridagent.train.rank.runtime import Runtime
 from gridagent.train.slots.overlap import Overlap
 from gridagent.train.slots.sending import Sending
 from gridagent.train.slots.slot_format import NoRoom
 from gridagent.train.slots.slot_ring import SlotLayout, SlotRing
-from gridagent.train.slots.unchanged import FrozenWeights, Peek, untrained_parameters
+from gridagent.train.slots.unchanged import FrozenWeights, untrained_parameters
 from gridagent.train.transport import partial, splitting
 from gridagent.train.transport.splitting import Split
 
@@ -75,6 +76,7 @@ class Slots:
     def __init__(self, runtime: Runtime, meter: CostMeter, overlap: Overlap) -> None:
         self.steps = 0  #: between two slots, as all ranks have agreed; 0: none are taken
         self.working_steps = 0  #: the same, or 0 while slots wait, as of the last agreement
+        self.last_step = -1  #: of the newest slot
         self.why_not = ""  #: this process takes none any more
         self.guard = ErrorBoundary("slots", self._give_up, logs=False)
         self.sending = Sending()
@@ -195,7 +197,7 @@ class Slots:
             self._runtime.written_files.look()
             can_keep_ring = self._can_keep_ring(layout, frozen)
             self._frozen = frozen
-            self._basis = _Basis(inventory, frozen, Peek(state.variables.unchanged_arrays()))
+            self._basis = _Basis(inventory, frozen, Peek([*state.variables.unchanged_arrays().values()]))
             if not can_keep_ring:
                 self._allocate(taken, layout)
 
@@ -294,6 +296,7 @@ class Slots:
             runtime.generation, runtime.step, residents, others, overlaps=overlaps, is_sound=self._is_sound
         )
         self._written += 1
+        self.last_step = runtime.step
 
     def _is_sound(self) -> bool:
         """On a device, the kernels behind an aborted collective run on, and compute garbage."""

@@ -46,6 +46,8 @@ class Copies(Protocol):
 
     def step_aborted(self) -> None: ...
 
+    def has_present_step(self) -> bool: ...
+
 
 class Stage(enum.Enum):
     """A step goes from `NOT_BEGUN` to `COMPUTING`, and then to `UPDATING` or `REJECTED`."""
@@ -304,7 +306,7 @@ class Attempts:
         if self._is_exiting:
             self._runtime.state.variables.note_inner_calls(are_over=True)
         else:
-            self._block_rest.step_ended()
+            self._block_rest.step_ended(is_copied=self._copies.has_present_step())
 
     def between_steps(self) -> None:
         """Start recording the script's collectives from this boundary until its next attempt."""

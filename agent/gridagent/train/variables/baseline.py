@@ -225,13 +225,13 @@ class Baseline:
             node.has_changed, self._hot[node] = True, None
             self.misses += 1
 
-    def unchanged_arrays(self) -> list[Any]:
-        """Return the arrays that do not travel, since they count as unchanged."""
-        return [
-            node.value
+    def unchanged_arrays(self) -> dict[str, Any]:
+        """Return the arrays that do not travel, since they count as unchanged, by name."""
+        return {
+            node.name: node.value
             for node in self.nodes.values()
             if node.kind is kinds.ARRAY and node.content and not node.has_changed and node not in self._hot
-        ]
+        }
 
     def check_containers(self) -> None:
         """Find the changes in long lists and large containers, which a scan only samples."""

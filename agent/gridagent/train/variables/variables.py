@@ -205,9 +205,9 @@ class Variables:
             baseline.misses += len(baseline.hidden_writes()) + self._around.handle_watch.look()
             baseline.check_containers()
 
-    def unchanged_arrays(self) -> list[Any]:
+    def unchanged_arrays(self) -> dict[str, Any]:
         """Return the tensors and NumPy arrays that `capture` leaves out, since they count as unchanged."""
-        return self._baseline.unchanged_arrays() if self._baseline else []
+        return self._baseline.unchanged_arrays() if self._baseline else {}
 
     def look_closely(self) -> None:
         """Find the changes that are too costly to look for in every step, and what is `stuck`."""

@@ -14,15 +14,16 @@ from gridagent.train.variables.bytecode import Next, after_call
 SCRIPT = """
 def train(rest):
     count, rows, stats = 0, [], {{"best": 9}}
-    for batch in range(3):
+    average = torch.zeros(300_000)
+    for batch in range(8):
         with block(rest):
             loss = model(torch.ones(2)).sum() + batch
             loss.backward()
             optimizer.step()
             state.variables.step_ended(looks=False)
-            rest.step_ended()
+            rest.step_ended(is_copied=batch == 6)
             {line}
-    return count, rows, stats
+    return count, rows, stats, average
 """
 
 
@@ -52,6 +53,7 @@ def blocker_after(line):
         "print(batch, float(loss.detach()))",
         "optimizer.zero_grad()",
         "shown = batch / 2; print(shown)",
+        "if batch == 5: schedule.step()",  # no copy has that step
     ],
 )
 def test_lines_that_change_nothing_are_no_obstacle(line):
@@ -64,6 +66,10 @@ def test_lines_that_change_nothing_are_no_obstacle(line):
         ("schedule.step()", "`schedule`"),
         ("optimizer.param_groups[0]['lr'] /= 2", "`optimizer`"),
         ("model.weight.detach().mul_(0.9)", "`model`"),
+        ("model.weight.data.mul_(0.9)", "`model`"),
+        ("average.data.add_(1)", "average"),
+        ("average.add_(1)", "average"),
+        ("if batch == 6: schedule.step()", "`schedule`"),
         ("count += 1", "`count`"),
         ("rows.append(batch)", "rows"),
         ("stats['best'] = batch", "best"),
