@@ -7,11 +7,13 @@ import time
 from msgspec.structs import replace
 
 from gridagent.common.script import is_python, script_args
+from gridagent.inject.constants import WATCHES_LOOP
 from gridagent.wire.rehearsal import NO_STEP, Program
 from gridctl.client import routes
 from gridctl.demo.progress import Progress
 from gridctl.demo.rehearsal import divide, find_gpus, local_controller, require_script
 from gridctl.errors import Refused, UsageError
+from gridctl.launch.script import inspect, may_be_plain_loop
 from gridctl.model.plans import Gate
 from gridctl.model.recovery import rehearsals
 from gridctl.model.recovery.rehearsals import STEPS_MIN, Rehearsal, RehearsalRequest
@@ -20,13 +22,8 @@ _POLL_S = 0.3
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "torch.distributed.launch", "accelerate", "deepspeed")
 _WITHOUT_SESSION = (
     "the script must use torch.distributed, with one process for each rank, as under torchrun",
-    "Trainer and Lightning need nothing more; your own loop needs five lines (docs/train/own-loop.md):",
-    "1. from gridagent.train import Session",
-    "2. session = Session(model=model, optimizer=optimizer, loader=loader)",
-    "3. for epoch in session.epochs(10):",
-    "4. for batch in session.batches(loader):",
-    "5. with session.attempt(end_step=True):  # around the step",
-    "without them, `gridctl launch` restarts it from its own checkpoints (docs/train/launch.md)",
+    "its loop must call backward() and the step() of a torch optimizer (docs/train/plain-loop.md)",
+    "otherwise, `gridctl launch` restarts it from its own checkpoints (docs/train/launch.md)",
 )
 #: Words in the reason -> what to do about it.
 _ADVICE = {
@@ -54,7 +51,9 @@ def program_for(command: list[str]) -> Program:
         raise UsageError("after --, give one rank's command: `python SCRIPT ...` or `python -m MODULE ...`")
     require_script(words)
     # A script with a Session of its own runs the same under --framework.
-    return Program([os.path.abspath(python) if "/" in python else python, *words], os.getcwd(), auto=True)
+    argv = [os.path.abspath(python) if "/" in python else python, *words]
+    is_plain = may_be_plain_loop(inspect([sys.executable, *words], os.environ))
+    return Program(argv, os.getcwd(), {WATCHES_LOOP: "1"} if is_plain else {}, auto=True)
 
 
 def run(program: Program) -> Rehearsal:
@@ -88,6 +87,8 @@ def answer(rehearsal: Rehearsal) -> tuple[bool | None, list[tuple[str, str]]]:
     if rehearsal.state == "passed":
         identical, text = True, "bit-identical: a swap and a kill changed no loss and no final state"
         advice = ["start it with `gridctl launch` in place of torchrun (docs/train/launch.md)"]
+        if rehearsal.watches_loop:
+            advice = ["start it with `gridctl launch --protect checkpoint` (docs/train/plain-loop.md)"]
     elif different:
         identical, text = False, f"NOT identical: {different.name}: {different.text}"
         advice = ["find the state that did not move; a note below may name it (docs/train/own-loop.md)"]

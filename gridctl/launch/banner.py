@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from gridagent.common.plural import plural
 from gridagent.job.status import EXIT_LEFT
-from gridagent.wire.levels import LIVE, RESTART, LevelStatus, Lowering
+from gridagent.wire.levels import LIVE, LOOP, RESTART, LevelStatus, Lowering
 from gridctl.common.job_folder import Ending
 from gridctl.common.sealing import SECRET
 from gridctl.launch.gathering import Launch
@@ -81,15 +81,18 @@ def level_lines(status: LevelStatus) -> list[str]:
     """Return the level that the ranks have reported, and how the job recovers at it."""
     level, why = status.in_effect
     head = f"its ranks report the level {level}" + (f": {why}" if why else "")
+    if level == RESTART and status.report.refusal:
+        return [head, "  a crash, a hang or a preemption: the script must load its own checkpoint"]
     if level == RESTART:
         return [head]
+    replaces_rank = level == LIVE and status.report.framework != LOOP
     is_late = status.report.framework_saves and not status.report.saves_when_asked
     when = ", after its first checkpoint" if is_late else ""
     crash = "the rank is replaced while the others wait, or else all restart"
     return [
         head,
-        *([f"  a crash: {crash}"] if level == LIVE else []),
-        f"  {'a hang' if level == LIVE else 'a crash or a hang'}: all ranks restart from the last checkpoint",
+        *([f"  a crash: {crash}"] if replaces_rank else []),
+        f"  {'a hang' if replaces_rank else 'a crash or a hang'}: all ranks restart from the last checkpoint",
         f"  preemption or SIGTERM{when}: it saves, and the same line continues there",
     ]
 
@@ -125,9 +128,8 @@ def _advice(launch: Launch, start: Start, *, notifies: bool, has_secret: bool) -
     if not launch.script.framework:
         hint = "" if launch.has_resume_args else ", for which --resume-args can add an option"
         yield (
-            f"the script must load its own checkpoint{hint}. With"
-            " Trainer, Lightning or five lines (docs/train/own-loop.md), only a crashed rank restarts, and"
-            " gridctl takes the checkpoints. If a library makes the trainer, add --framework"
+            f"the script must load its own checkpoint{hint}. With `--protect checkpoint`,"
+            " gridctl saves and continues the script as it is (docs/train/plain-loop.md)"
         )
     if scripts := [word for word in launch.script.command if word.endswith(".sh")]:
         yield (

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.inject.framework_saves.saves import can_resume, newest_save_unix_s
 from gridagent.inject.levels.stack import visible_gpu
-from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, RESTART
+from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, LOOP, RESTART
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder
 from gridctl.common.job_progress import Line
 from gridctl.errors import ConfigError, GridctlError, UsageError
@@ -62,6 +62,7 @@ class Launch:
     full_folder: str = ""  #: the job's, which has no room; `top` is then a temporary one
     line: Line = field(default_factory=Line)
     has_resume_args: bool = False
+    watches_loop: bool = False  #: as in `Start`
 
     @property
     def world_size(self) -> int:
@@ -341,6 +342,7 @@ def _seat_all(launch: Launch, chosen: Sequence[Applicant], folder_lack: str, hos
         in_site_fleet=in_site_fleet,
         may_have_checkpoint=not choice.is_new
         and (in_site_fleet or bool(launch.bucket) or jobs.has_checkpoint(job)),
+        watches_loop=launch.watches_loop or _has_watched_loop(choice),
         training_nodes=place.nodes_at_start(len(chosen)),
         ranks=ranks,
         bucket=launch.bucket,
@@ -383,12 +385,16 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
     never_moves = levels.why_never_moves(
         nodes=launch.place.total, ranks=launch.ranks_per_node, has_gpus=has_gpus
     )
+    lowering = levels.kept_lowering(job)
+    if lowering and lowering.is_refusal and launch.wish.continues:  # the script may have been mended
+        job.lowering_file.unlink(missing_ok=True)
+        lowering = None
     facts = levels.Facts(
         asked=launch.protect or table.level,
         asked_by="--protect" if launch.protect else "policy.toml",
-        framework=launch.script.framework,
+        framework=launch.script.framework or (LOOP if start.watches_loop else ""),
         why_never_moves="" if start.in_site_fleet or start.bucket else never_moves,
-        lowering=levels.kept_lowering(job),
+        lowering=lowering,
         has_saves=_continues_from_save(job),
     )
     level, why = levels.allowed_level(facts)
@@ -434,6 +440,12 @@ def _continues_from_save(job: JobFolder) -> bool:
     """Return whether the framework has saved for gridctl, and gridctl has taken no checkpoint since."""
     saved_unix_s = newest_save_unix_s(str(job.saves))
     return saved_unix_s > 0 and saved_unix_s > jobs.newest_checkpoint_unix_s(job)
+
+
+def _has_watched_loop(choice: jobs.Choice) -> bool:
+    """Only the watcher can load such a job's checkpoints, even if the line no longer asks for it."""
+    last = None if choice.is_new else choice.job.files.read(start_file(choice.job, choice.start - 1), Start)
+    return last is not None and last.watches_loop
 
 
 def _last_end(choice: jobs.Choice) -> list[str]:

@@ -32,6 +32,8 @@ class Facts:
 
 def allowed_level(facts: Facts) -> tuple[str, str]:
     """Return the highest level that the job may have, and why it is not `LIVE`. Pure."""
+    if facts.lowering and facts.lowering.is_refusal:
+        return facts.lowering.level, facts.lowering.text
     if facts.has_saves and facts.asked == LIVE:
         return CHECKPOINT, _FROM_SAVE
     if facts.asked != AUTO:
@@ -86,6 +88,7 @@ def rank_variables(job: JobFolder, number: int, start: Start, framework: str) ->
         names.SAVE_SPACE: str(start.space_bytes),
         names.FRAMEWORK_SAVES: "1" if start.framework_saves else "",
         names.ACCEPTS_CHANGES: "1" if start.accepts_changes else "",
+        names.WATCHES_LOOP: "1" if start.watches_loop else "",
     }
 
 

@@ -179,6 +179,7 @@ def _take_secret() -> str:
 def _resolve(options: Options) -> Launch:
     flags = options.rendezvous
     script = scripts.inspect(options.command, os.environ)
+    may_be_plain = scripts.may_be_plain_loop(script) and options.framework is not False
     if options.framework is not None and script.framework != SESSION:
         script = replace(script, framework=(script.framework or scripts.UNKNOWN) if options.framework else "")
     elif options.protect in (CHECKPOINT, LIVE) and not script.framework:  # a library may make the trainer
@@ -213,6 +214,7 @@ def _resolve(options: Options) -> Launch:
         bucket=options.bucket.rstrip("/"),
         node_check=options.node_check,
         protect=options.protect or (LIVE if options.framework else ""),
+        watches_loop=may_be_plain and options.protect in (CHECKPOINT, LIVE),
         line=line,
         has_resume_args="--resume-args" in options.restarts,
     )
@@ -248,6 +250,8 @@ def prepare_node(
 ) -> Node:
     """Print the first lines, and return the node. Raises `OSError` or `LaunchFailed`."""
     seat, start = seated.seat, seated.start
+    if start.watches_loop and not launch.script.framework:
+        launch = replace(launch, script=replace(launch.script, framework=scripts.UNKNOWN))
     restarts_max = int(options.restarts["--max-restarts"])
     if seat.position >= len(start.nodes):
         launch.ports.say(f"{seat.node} joins the running job {seat.job} as a spare")

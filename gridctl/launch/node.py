@@ -230,8 +230,10 @@ class Node:
             if lowering and lowering.is_confirmed and lowering.level not in (self._start.level, self._kept):
                 self._kept = lowering.level
                 levels.keep_lowering(self._job, lowering)
-                self._ports.say(banner.own_fault_line(self._job.name, lowering))
-            if level.in_effect[0] != self._level:
+                if not lowering.is_refusal:
+                    self._ports.say(banner.own_fault_line(self._job.name, lowering))
+            is_late = self._kept == RESTART and level.in_effect[0] != RESTART  # another rank has refused
+            if level.in_effect[0] != self._level and not is_late:
                 self._level = level.in_effect[0]
                 self._ports.say(*banner.level_lines(level))
 

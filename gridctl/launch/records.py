@@ -80,6 +80,7 @@ class Start(msgspec.Struct, frozen=True, kw_only=True):
     in_site_fleet: bool
     may_have_checkpoint: bool
     framework_saves: bool = False  #: it continues from a save in its framework's format
+    watches_loop: bool = False  #: a plain loop gets a session
     accepts_changes: bool = False  #: --continue was given
     notes: list[str]  #: for the first lines: whether it continues an earlier start, and what it had to change
     training_nodes: int = 0  #: the first so many of `nodes`; 0: as many as --nnodes says

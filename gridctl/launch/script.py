@@ -18,6 +18,7 @@ from pathlib import Path
 from gridagent.common.local.environment import ALWAYS_COMPARED, identifying_digests
 from gridagent.common.read_variables import patterns_read_by
 from gridagent.common.script import is_direct, is_python, script_args
+from gridagent.inject.constants import LIGHTNING, TRAINER
 from gridagent.inject.frameworks import FRAMEWORKS
 from gridagent.runner.hook import is_own_python
 from gridagent.runner.placement.command import starts_launcher
@@ -147,6 +148,11 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
         read_variables=identifying_digests(environ, patterns_read_by(readers, guesses=True)),
         can_share_store=is_direct(command) and _can_share_store(sources),
     )
+
+
+def may_be_plain_loop(script: Script) -> bool:
+    """Return whether nothing shows that it has a `Session`, or a trainer whose adapter fits all releases."""
+    return script.framework not in (SESSION, TRAINER, LIGHTNING)
 
 
 def count_ranks(text: str, python: str) -> int:

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from gridagent.common.home import DEFAULT_HOME, Home
 from gridagent.errors import AgentError
+from gridagent.inject.constants import WATCHES_LOOP
 from gridagent.wire.levels import LEVEL, LEVELS
 from gridctl.launch.gathering import Launch
 from gridctl.launch.notices import NOTIFY_IGNORED, say
@@ -78,5 +79,7 @@ def become_pod_launcher(launch: Launch, runner_options: Sequence[str]) -> NoRetu
         os.environ["MASTER_PORT"] = str(launch.master_port)
     if launch.protect in LEVELS:
         os.environ[LEVEL] = launch.protect
+    if launch.watches_loop:
+        os.environ[WATCHES_LOOP] = "1"
     sys.stderr.flush()
     os.execv(script.python, [script.python, *words])

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from gridagent.common.plural import plural
 from gridagent.common.script import script_args
 from gridagent.common.signals.values import number
+from gridagent.inject.constants import WATCHES_LOOP
 from gridagent.wire import plain
 from gridagent.wire.quorum import QUORUM, QUORUM_STEPS, is_wanted
 from gridagent.wire.rehearsal import Order, Start
@@ -47,6 +48,7 @@ def outline(request: RehearsalRequest, gpus: int) -> Rehearsal:
         steps=request.steps,
         deadline_s=request.deadline_s,
         script=" ".join(words[: 2 if words[:1] == ["-m"] else 1]),
+        watches_loop=WATCHES_LOOP in request.program.env,
         trials=[
             TrialResult(name=name, text=TRIALS[name]) for name in (DEMO_TRIALS if request.demo else TRIALS)
         ],

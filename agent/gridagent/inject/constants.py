@@ -9,8 +9,8 @@ LIVE = "live"
 #: Lowest first.
 LEVELS = (RESTART, CHECKPOINT, LIVE)
 
-#: What takes a job's steps, if it is not a plain loop.
-SESSION, TRAINER, LIGHTNING = "Session", "Trainer", "Lightning"
+#: What takes a job's steps.
+SESSION, TRAINER, LIGHTNING, LOOP = "Session", "Trainer", "Lightning", "loop"
 
 #: The highest level that a process may have. The hook lowers it before it loads anything, if it must.
 LEVEL = "GRIDAGENT_LEVEL"
@@ -32,11 +32,13 @@ SAVE_SPACE = "GRIDAGENT_SAVE_SPACE"
 FRAMEWORK_SAVES = "GRIDAGENT_FRAMEWORK_SAVES"
 #: With "1", the user has accepted with `--continue` that the job may go on differently.
 ACCEPTS_CHANGES = "GRIDAGENT_ACCEPTS_CHANGES"
+#: With "1", a plain loop gets a session: see `gridagent.train.watcher`.
+WATCHES_LOOP = "GRIDAGENT_WATCHES_LOOP"
 #: Tells the job from all others, also of the same name. Its runs in trackers are derived from it.
 JOB_ID = "GRIDAGENT_JOB_ID"
 VARIABLES = (
     *(LEVEL, LEVEL_WHY, LOWERED, FRAMEWORK, START_FOLDER, JOB_ID),
-    *(SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE, FRAMEWORK_SAVES, ACCEPTS_CHANGES),
+    *(SAVES_FOLDER, SAVE_EVERY, SAVE_SPACE, FRAMEWORK_SAVES, ACCEPTS_CHANGES, WATCHES_LOOP),
 )
 #: With "1", the process waits for one of gridctl's checkpoints.
 RESUME = "GRIDAGENT_RESUME"

@@ -5,11 +5,13 @@ from gridagent.inject.constants import (
     ACCEPTS_CHANGES,
     FRAMEWORK_SAVES,
     JOB_ID,
+    LOOP,
     SAVE_EVERY,
     SAVE_SPACE,
     SAVES_ARE_LOCAL,
     SAVES_FOLDER,
     START_FOLDER,
+    WATCHES_LOOP,
 )
 from gridagent.inject.effects.guard import EFFECT_GUARD
 from gridagent.inject.effects.placeholders import NOTHING, is_name_of_nothing
@@ -56,6 +58,7 @@ __all__ = [
     "FRAMEWORK_SAVES",
     "HOOK",
     "JOB_ID",
+    "LOOP",
     "NOTHING",
     "OPENED_FILES",
     "OPTIMIZER_STATE",
@@ -67,6 +70,7 @@ __all__ = [
     "START_UP",
     "TRAINED",
     "TRAINING_DATA",
+    "WATCHES_LOOP",
     "WEIGHTS",
     "Difference",
     "FilePhase",

@@ -117,6 +117,8 @@ class Session:
     """
 
     is_adapted = False  #: a framework's loop ends the steps, not the script's
+    framework = levels.SESSION  #: as in `LevelReport`
+    is_watched = False  #: the script does not know of it: see `watcher/`
 
     def __new__(cls, *args: Any, **objects: Any) -> Any:
         if not CONTEXT.takes_quorum_steps:
@@ -168,14 +170,15 @@ class Session:
         CONTEXT.is_catching_up = False
         self._connect(unsupported_reason)
         NOTICES.has_own_session = not self.is_adapted
-        tell_runner(level=CONTEXT.level if runtime.link else levels.RESTART, framework=levels.SESSION)
+        tell_runner(level=CONTEXT.level if runtime.link else levels.RESTART, framework=self.framework)
         if resumes_by_itself():
             with self._watching_signals:
                 self._preemptions.watch()
         close_at_exit()
         START_UP.reaches_training()
         if self.runtime.is_owner:
-            START_UP.end()
+            if not self.is_watched:  # that may yet be left to its own checkpoints
+                START_UP.end()
             runtime.written_files.begin()
         else:
             if runtime.resuming and self.rank == 0:
@@ -210,7 +213,9 @@ class Session:
         if CONTEXT.last_run:
             self.saver.status, self.saver.taken = CONTEXT.last_run.checkpoints
         self._is_unsaved_run = bool(self.saver.status and self.saver.status.order.schedule.every_steps)
-        self._resuming = CheckpointRestorer(runtime, self.feeds, self.saver, lambda: CONTEXT.session)
+        self._resuming = CheckpointRestorer(
+            runtime, self.feeds, self.saver, lambda: CONTEXT.session, is_watched=self.is_watched
+        )
         self._preemptions = Preemptions(runtime, self.saver)
         self._losses = LossWatch(self._has_bad_weights, self.feeds.position)
         self._reporter = StepReporter(CONTEXT, runtime, self._resizing, self.saver, self._losses)
@@ -622,8 +627,9 @@ class Session:
                 self.standbys.step_ended()
         with self.saver.guard:
             self._take_checkpoint(loss, step_s)
-        with self._reporting:
-            self.doubts.name_what_saves_lack()
+        if not self.is_watched:  # that gives up in this case
+            with self._reporting:
+                self.doubts.name_what_saves_lack()
         with self.proofs.guard:
             self.proofs.step_ended(loss)
         if self.runtime.is_owner:
@@ -647,7 +653,7 @@ class Session:
                 self.snapshots.step_ended(self._rank_needs(), is_healthy=is_healthy)
             if is_healthy:
                 self.snapshots.take_slot()
-            if not self.runtime.is_live:
+            if not self.attempts.enabled:
                 self._slot_rounds.step_ended(is_healthy=is_healthy)
         if not (is_resting and self.runtime.step % _NOTICE_STEPS and self._modes.choice):
             with self._reporting:
@@ -716,7 +722,13 @@ class Session:
         if not was_closed:
             self._leave_job()
 
-    def _close_parts(self) -> None:
+    def withdraw(self) -> None:
+        """End the session while the script trains on. The runner then speaks for the rank."""
+        self._close_parts(has_finished=False)
+        self._leave_job(wire.WITHDRAWN)
+        keep_reporting(RankReport)
+
+    def _close_parts(self, *, has_finished: bool = True) -> None:
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
@@ -729,7 +741,7 @@ class Session:
             close_slots,
             self._overlap.close,
             self._reporter.close,
-            self.saver.save_final,
+            *([self.saver.save_final] if has_finished else []),
             self.saver.close,
         ):
             with closing:
@@ -739,13 +751,13 @@ class Session:
         if self.runtime.link is not None:
             self.runtime.link.wait_for_commands(_SETTLE_S)
 
-    def _leave_job(self) -> None:
+    def _leave_job(self, reason: str = "finished") -> None:
         runtime = self.runtime
         if runtime.link is not None and runtime.is_owner and not runtime.leaving:
             with self._reporting:
-                note_end("finished")
+                note_end(reason)
             farewell = wire.Farewell(
-                reason="finished",
+                reason=reason,
                 step=runtime.step,
                 epoch=runtime.generation,
                 digests=self._final_digests or {},

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from gridagent.inject.constants import CHECKPOINT, LEVEL, LEVELS, LIVE, RESTART, SESSION
+from gridagent.inject.constants import CHECKPOINT, LEVEL, LEVELS, LIVE, LOOP, RESTART, SESSION
 from gridagent.inject.resume.lost_training import GIVEN_UP_S_MAX, minutes_text
 from gridagent.wire.message import Message
 
@@ -12,6 +12,7 @@ __all__ = [
     "LEVEL",
     "LEVELS",
     "LIVE",
+    "LOOP",
     "RESTART",
     "SESSION",
     "LevelReport",
@@ -59,6 +60,7 @@ class LevelReport(Message):
     saved_unix_s: float = 0.0
     trouble: str = ""  #: why its last save was not made
     leaving: str = ""  #: as in `RankReport`
+    refusal: str = ""  #: why its loop has no session any more, so that the job must stay at `RESTART`
     needs_person: bool = False  #: as in `End`, of which `leaving` is the reason
 
     @property
@@ -75,6 +77,7 @@ class Lowering(Message):
     step: int = -1  #: the furthest at which it has failed so; -1: unknown
     ran_s: float = 0.0  #: the longest that an attempt ran before that
     is_confirmed: bool = False  #: the job has got past the failure, so the fault was gridctl's
+    is_refusal: bool = False  #: nothing has failed, but gridctl's checkpoints would lack some of its state
 
     def is_past(self, report: LevelReport, ran_s: float) -> bool:
         """Return whether a rank that has run for `ran_s` at this level has got past the failure.
@@ -90,6 +93,8 @@ class Lowering(Message):
     @property
     def text(self) -> str:
         """Why the job is at this level."""
+        if self.is_refusal:
+            return self.why
         if self.is_confirmed:
             return f"gridctl's own code made it fail at a higher level ({self.why})"
         return f"it has failed at a higher level, perhaps because of gridctl ({self.why})"

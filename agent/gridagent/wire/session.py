@@ -128,6 +128,10 @@ class Ask(Message, tag="ask"):
     args: dict[str, Any] = {}
 
 
+#: The reason of a `Farewell` after which the process trains on without a session.
+WITHDRAWN = "withdrawn"
+
+
 class Farewell(Message, tag="farewell"):
     """The session ends on purpose. `digests` is the proof of the final state, by category."""
 

@@ -19,17 +19,16 @@ _CORRUPTING = (
 _SKEW_S = 60.0
 
 
-def series_after(state: FoldedState, checkpoint: Checkpoint, level: str) -> tuple[str, Rewinds]:
-    """Return the series of the slots that may follow a checkpoint, or "", and what only it has rolled back.
+def series_after(state: FoldedState, checkpoint: Checkpoint, level: str) -> list[tuple[str, Rewinds]]:
+    """Return each series of slots that may follow a checkpoint, with what only it has rolled back.
 
-    `level` is that of the waiting ranks.
+    `level` is that of the waiting ranks. Ranks with attempts keep their slots in the series of their
+    snapshots, and all others in that of their checkpoints.
     """
-    if level != LIVE:
-        return checkpoint.series, []
-    lineage = state.lineages.by_job.get(checkpoint.job)
+    lineage = state.lineages.by_job.get(checkpoint.job) if level == LIVE else None
     if lineage is None or lineage.checkpoints != checkpoint.series:
-        return "", []
-    return lineage.snapshots, lineage.rewinds
+        return [(checkpoint.series, [])]
+    return [(lineage.snapshots, lineage.rewinds), (checkpoint.series, lineage.rewinds)]
 
 
 def doubt_since(state: FoldedState, checkpoint: Checkpoint, homes: Collection[str]) -> str:

@@ -335,12 +335,17 @@ class _Restore:
 
     async def _newest_slots(self, checkpoint: Checkpoint, rewinds: Rewinds) -> Shard | None:
         """Return what names the newest slots in the job's history, if there are any after the checkpoint."""
-        series, own_rewinds = left_slots.series_after(self._fleet.state, checkpoint, self._job.level)
+        for series, own in left_slots.series_after(self._fleet.state, checkpoint, self._job.level):
+            if found := await self._newest_slots_of(series, checkpoint, [*rewinds, *own]):
+                return found
+        return None
+
+    async def _newest_slots_of(self, series: str, checkpoint: Checkpoint, rewinds: Rewinds) -> Shard | None:
         if not series or checkpoint.job != self._job.name:
             return None
         homes = {member.rank: member.node for member in self._members}
         by_node = await self._list_slots(series)
-        if (found := newest_slots(by_node, homes, series, checkpoint, [*rewinds, *own_rewinds])) is None:
+        if (found := newest_slots(by_node, homes, series, checkpoint, rewinds)) is None:
             return None
         if series == checkpoint.series and found[0] >= self._epoch:  # after a restore that the journal lacks
             return None

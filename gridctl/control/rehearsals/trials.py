@@ -94,6 +94,9 @@ class Trial:
         """Kill all ranks of a node: one alone on another node would change the layout and the rounding."""
         job, victims = self.job, [rank for rank in self.job.ranks if rank.node == self._source]
         victim = victims[0]
+        if not victim.protection.attempts and self._rehearsal.watches_loop:  # a kill restarts all its ranks
+            await self._restore()
+            return
         if not victim.protection.attempts:
             text = f"the job would not survive: {NO_ATTEMPTS}"
             self.result = replace(self.result, state="skipped", text=text)

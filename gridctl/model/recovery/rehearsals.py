@@ -128,6 +128,7 @@ class Rehearsal(msgspec.Struct, frozen=True, kw_only=True):
     steps: int
     deadline_s: float
     script: str = ""  #: without its arguments, which may be secret; "": the built-in job
+    watches_loop: bool = False  #: a plain loop gets a session
     local: str = ""  #: the machine, if all nodes were processes on it
     text: str = ""
     who: str = ""

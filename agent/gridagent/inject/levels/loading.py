@@ -22,6 +22,7 @@ from gridagent.inject.constants import (
     LOWERED,
     RESTART,
     SESSION,
+    WATCHES_LOOP,
 )
 from gridagent.inject.frameworks import BY_MODULE, FRAMEWORKS, add_callback
 from gridagent.inject.start_up import LIBRARIES, START_UP
@@ -70,6 +71,8 @@ class Loader:
 
     def adapt_before_framework(self) -> None:
         """Adapt a process below a wrapper, where most Pythons with torch do not train."""
+        if os.environ.get(WATCHES_LOOP):  # only torch shows that a plain loop may follow
+            self.adapt_after_torch()
         for framework in FRAMEWORKS:
             for package in framework.packages:
                 self._imports.before[package] = functools.partial(self._adapt, framework.name)

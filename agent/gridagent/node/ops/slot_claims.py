@@ -43,7 +43,7 @@ class SlotClaims:
     def _series_of(self, session: Session) -> str:
         own = session.protection
         checkpointing = own.saving.order if own.saving else None
-        order = own.replication if own.is_live else checkpointing
+        order = own.replication if own.attempts else checkpointing
         if own.preemption is None:
             raise OpFailed("this rank has no notice of its end")
         if order is None or not self._orders.allows(session.owner, session.job, order):

@@ -37,6 +37,7 @@ from gridagent.node.users.rights import guest_uid, peer_of
 from gridagent.runner.spec import LaunchError, Launches
 from gridagent.wire import (
     WIRE_VERSION,
+    WITHDRAWN,
     Advanced,
     Answer,
     Ask,
@@ -502,7 +503,7 @@ class Sessions(SessionTable):
         self._follow(session)
         self.account_of(session).exits.note(session.id, Note(message.reason, self.clock.unix_s()))
         self._end(session, "lost" if message.reason == "failed" else "finished", message.reason)
-        if message.reason in ("released", "retired"):  # it holds no rank any more
+        if message.reason in ("released", "retired", WITHDRAWN):  # it holds no rank any more
             self._by_id.pop(session.id, None)
 
     def _end(self, session: Session, state: str, reason: str) -> None:

@@ -46,6 +46,10 @@ def with_report(status: LevelStatus, reports: Iterable[LevelReport]) -> LevelSta
         report = replace(report, level=RESTART)
     known = report if report.framework else status.report  # a new process has yet to begin its run
     report = replace(report, framework=known.framework, framework_saves=known.framework_saves)
+    if refusal := next((one.refusal for one in reports if one.refusal), ""):
+        report = replace(report, refusal=refusal, level=RESTART, why=refusal)
+    if refusal or (status.lowering and status.lowering.is_refusal):
+        report = replace(report, framework="")
     return replace(status, report=report)
 
 

@@ -20,7 +20,7 @@ from gridagent.runner.restarts.first_error import FirstError
 from gridagent.runner.restarts.parts import Parts
 from gridagent.runner.restarts.spares import Spares
 from gridagent.runner.restarts.status import OwnStatus
-from gridagent.wire.levels import CHECKPOINT, LIVE, LevelReport, Lowering
+from gridagent.wire.levels import CHECKPOINT, LIVE, RESTART, LevelReport, Lowering
 from gridagent.wire.runner import TELLS_FAULTS, End, Failure
 
 
@@ -117,7 +117,7 @@ class OwnRank:
         if now.level is None or lowering is None or lowering.level == now.level.allowed:
             return
         self._status.change(level=levels.lowered(now.level, lowering, self._environ))
-        if now.local_rank <= 0:
+        if now.local_rank <= 0 and not lowering.is_refusal:
             self._ports.say(
                 f"{now.job} keeps failing ({lowering.why}). In case that gridctl is the cause, it"
                 f" starts again at the level {lowering.level}"
@@ -183,9 +183,14 @@ class OwnRank:
         ran_s = self._clock.unix_s() - now.started_unix_s
         if level.lowering and levels.is_confirmed_now(level, ran_s, has_finished=has_finished):
             level = levels.lowered(level, replace(level.lowering, is_confirmed=True), self._environ)
+        if is_refused := bool(level.report.refusal) and level.allowed != RESTART:
+            refusal = Lowering(level=RESTART, why=level.report.refusal, is_confirmed=True, is_refusal=True)
+            level = levels.lowered(level, refusal, self._environ)
+        if level.report.refusal:
+            self._status.change(process="")
         self._status.change(level=level)
         has_news = (level.report.level, level.lowering) != (before.report.level, before.lowering)
-        if has_news and level.report.level and now.rank == 0:
+        if has_news and level.report.level and (now.rank == 0 or is_refused):
             self._parts.state_pipe.tell_level(level)
 
     def _status_below_wrapper(self, child: Child, exit_status: int | None) -> int | None:

@@ -25,7 +25,7 @@ from gridagent.train.checkpoint import acceptance, runs
 from gridagent.train.checkpoint.run_keys import is_another_run
 from gridagent.train.checkpoint.saving import CheckpointSaver
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.injected import repeating_s, say
+from gridagent.train.injected import ACCEPTS_CHANGES, repeating_s, say
 from gridagent.train.rank.exit import requeue
 from gridagent.train.rank.provenance import LIBRARIES, RUN_KEY, provenance
 from gridagent.train.rank.runtime import Runtime
@@ -56,8 +56,15 @@ class CheckpointRestorer:
     """Handles the commands `load`, `load_slots`, `probe` and `resume`, which raise `CheckpointError`."""
 
     def __init__(
-        self, runtime: Runtime, feeds: Feeds, saver: CheckpointSaver, present_session: Callable[[], Any]
+        self,
+        runtime: Runtime,
+        feeds: Feeds,
+        saver: CheckpointSaver,
+        present_session: Callable[[], Any],
+        *,
+        is_watched: bool = False,
     ) -> None:
+        self._is_watched = is_watched  #: see `Session`
         self._present_session = present_session  #: another one once the script has begun a later run
         self._runtime, self._feeds, self._saver = runtime, feeds, saver
         self._warmup_left = WARMUP_STEPS
@@ -176,7 +183,7 @@ class CheckpointRestorer:
         with self._command_lock:
             if self._loaded is None:
                 raise CheckpointError("this process has not loaded a checkpoint")
-            if self._loop_finished:
+            if self._loop_finished or self._is_watched:  # a watched loop could end in that step, for good
                 return ""
             self._probed = queue.SimpleQueue()
             self._runtime.mailbox.jobs.put(None)
@@ -227,7 +234,11 @@ class CheckpointRestorer:
         self._runtime.state.poison()
         # What a later run starts with comes from the earlier ones, which this process has skipped.
         is_later = bool(self._runtime.registry.recording.run)
-        loaded.install(self._feeds.reopen, with_start=is_later and self._is_same_command(loaded.shard))
+        with_start = is_later and self._is_same_command(loaded.shard)
+        # A watched loop has trained before its session, and its script may have resumed by itself.
+        if self._is_watched and loaded.shard.world_size == self._runtime.world_size:
+            with_start = self._is_same_command(loaded.shard) or not os.environ.get(ACCEPTS_CHANGES)
+        loaded.install(self._feeds.reopen, with_start=with_start)
         self._runtime.is_resized = loaded.shard.world_size != self._runtime.world_size
         self._runtime.take_over(loaded.shard.step)
 

@@ -1,4 +1,4 @@
-"""Let ranks on torch's own process groups agree on their slots, so that a restart can load them.
+"""Let ranks that cannot wait for a dead peer agree on their slots, so that a restart can load them.
 
 They call no collective. In a *round* at a common step, the first rank to write its wish to the job's store
 decides for all: how many steps lie between slots, whether to renew their basis, and when the next round is.
@@ -50,13 +50,14 @@ class _Posted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SlotRounds:
-    """For the training thread of a rank below the level `live`."""
+    """For the training thread of a rank without attempts, whose job restarts if a rank dies."""
 
     def __init__(self, runtime: Runtime, saver: CheckpointSaver, slots: Slots, meter: CostMeter) -> None:
         self._runtime = runtime
         self._saver = saver
         self._slots = slots
         self._meter = meter
+        self._generation = runtime.generation
         self._apart_steps = 1
         self._renew_s = 0.0  #: when the next renewal is due
         self._posted = _Posted(f"{platform.node()} {os.environ.get('GRIDAGENT_SOCKET')}", {})
@@ -68,6 +69,11 @@ class SlotRounds:
         status, slots = self._saver.status, self._slots
         if status is None or not (status.order.schedule.slot_share or slots.steps):
             return
+        if self._generation != self._runtime.generation:  # a rank has a new process, which begins anew
+            self._generation = self._runtime.generation
+            self._apart_steps = 1
+            self._posted = _Posted(self._posted.agent, {})
+            slots.begin_generation()
         if not self._runtime.step % self._apart_steps:
             with slots.guard:
                 try:

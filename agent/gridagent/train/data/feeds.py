@@ -7,7 +7,7 @@ the position before, reads again, and compares.
 """
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -84,6 +84,11 @@ class Feeds:
                 older.left_at = self._step
         self._open.append(Feed(loader))
         return self._open[-1]
+
+    def note_read(self, names: Iterable[str]) -> None:
+        """Note that the script's passes over these loaders are followed in another way."""
+        self._read.update(names)
+        self.used = bool(self._read)
 
     def _live(self) -> list[Feed]:
         """Leave out passes that `break` has ended: they stay open while saved variables hold them."""

@@ -13,7 +13,14 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gridagent.train.common.support import NOTICES
-from gridagent.train.injected import BY_MODULE, FRAMEWORK_SAVES, SAVES_FOLDER, ImportWatch, add_callback
+from gridagent.train.injected import (
+    BY_MODULE,
+    FRAMEWORK_SAVES,
+    SAVES_FOLDER,
+    WATCHES_LOOP,
+    ImportWatch,
+    add_callback,
+)
 from gridagent.train.rank.context import CONTEXT
 from gridagent.wire.levels import LIVE, RESTART, level_of
 
@@ -41,10 +48,14 @@ def enable() -> None:
         if CONTEXT.session is None and not (NOTICES.given or NOTICES.is_trainer_at_work):
             NOTICES.warn_no_handover(
                 "this script trains with neither transformers.Trainer nor Lightning"
-                " (see docs/train/frameworks.md for other loops)"
+                " (`gridctl launch --protect checkpoint` saves any other loop)"
             )
 
-    if is_live:
+    if os.environ.get(WATCHES_LOOP):
+        from gridagent.train.frameworks.plain_loop import LoopWatcher
+
+        LoopWatcher().install()
+    elif is_live:
         register_optimizer_step_post_hook(stepped)
 
 

@@ -31,7 +31,8 @@ _NEAR_BATCHES = 16
 #: Workers' random states depend on every sample that they loaded, so their batches are read while that
 #: takes less than this.
 _REPLAY_S = 20.0
-_END = object()
+#: What `ReplayedLoader.fetch` returns after the last batch.
+END = object()
 #: In place of the digest of a position that was taken at another size.
 _NOT_COMPARED = "of another size"
 #: In the state of a job with a range of sizes: the samples in one batch of all ranks together.
@@ -202,7 +203,7 @@ class ReplayedLoader:
         return self._batches()
 
     def _batches(self) -> Iterator[Any]:
-        while (batch := self._fetch()) is not _END:
+        while (batch := self.fetch()) is not END:
             yield batch
 
     def begin(self) -> None:
@@ -214,23 +215,24 @@ class ReplayedLoader:
             self._iterator = self.open(0)
         self._position = {"batches": 0, "opened": with_samplers(opened, changed), "draws": {}}
 
-    def _fetch(self) -> Any:
+    def fetch(self) -> Any:
+        """Return the next batch, or `END`."""
         if self._iterator is None:
-            return _END
+            return END
         began_s = GUARD_TIME.now_s()
         position, before = self._position, Rng.read({})
         GUARD_TIME.count_since(began_s)
         count = position["batches"]
         if first := position.get("first"):
-            batch = next(self._iterator, _END)
+            batch = next(self._iterator, END)
         else:
             settings = self._settings()
             with sampler_state.noting_changes(self.roots()) as changed:
-                batch = next(self._iterator, _END)
+                batch = next(self._iterator, END)
             first = with_samplers(settings, changed)
             if any(workers := [worker_rng.read(part) for part in self._torch_loaders()]):
                 first["workers"] = workers
-        if batch is _END:
+        if batch is END:
             self.close()
             self._position = {"batches": -1, "exhausted": True}
             return batch
@@ -359,7 +361,7 @@ class ReplayedLoader:
         while (count := self._position["batches"]) < state["batches"]:
             if count in state["draws"]:
                 _restore_rng(state["draws"][count])
-            if time.monotonic() > until_s or self._fetch() is _END:
+            if time.monotonic() > until_s or self.fetch() is END:
                 return False
         return True
 

@@ -85,6 +85,11 @@ class SaveWarnings:
             *map(describe, variables.left_behind),
             *([] if has_other_data else self._feeds.findings().differs),  # that explains another batch
         ]
+        self.add(found)
+
+    def add(self, found: list[str]) -> None:
+        """Report why later losses may differ."""
+        runtime = self._runtime
         new = [text for text in dict.fromkeys(found) if text not in runtime.doubts][:MISSED_MAX]
         for text in new:
             print_notice(f"rank {runtime.rank}: later losses may differ, since {text}")

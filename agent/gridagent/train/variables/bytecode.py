@@ -6,7 +6,7 @@ import enum
 import functools
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -34,6 +34,14 @@ class Loop(NamedTuple):
     slot: int  #: of its iterator, on the frame's value stack
 
 
+class LoopBody(NamedTuple):
+    """A `for` or a `while` statement."""
+
+    top: int  #: the offset of the instruction with which each of its iterations begins
+    line: int
+    offsets: frozenset[int]  #: all that `f_lasti` can be within it
+
+
 class Position(NamedTuple):
     """One instruction of a function."""
 
@@ -42,7 +50,7 @@ class Position(NamedTuple):
 
 
 def position_in(code: CodeType, offset: int) -> Position:
-    """Describe a frame that waits in the instruction at `offset`."""
+    """Describe a frame that waits in, or just before, the instruction at `offset`."""
     return _flow(code).position(offset)
 
 
@@ -50,6 +58,12 @@ def position_in(code: CodeType, offset: int) -> Position:
 def is_in_loop(code: CodeType, offset: int) -> bool:
     """Return whether an instruction is within a `for` or a `while`."""
     return any(op.opcode in _JUMPS and op.argval <= offset < op.offset for op in dis.get_instructions(code))
+
+
+def loop_around(code: CodeType, *offsets: int) -> LoopBody | None:
+    """Return the innermost loop that has all these instructions."""
+    around = (body for body in _flow(code).loop_bodies() if body.offsets.issuperset(offsets))
+    return min(around, key=lambda body: len(body.offsets), default=None)
 
 
 def after_call(code: CodeType, offset: int) -> Next:
@@ -99,8 +113,46 @@ class _Flow:
     def position(self, offset: int) -> Position:
         if offset not in self._positions:
             index = bisect.bisect_right(self._offsets, offset) - 1  # it may point into an inline cache
-            self._positions[offset] = Position(self._dead(max(index, 0)), self._loops.get(index, ()))
+            index = max(index, 0)
+            while self._ops[index].opname == "EXTENDED_ARG":  # the top of a long loop
+                index += 1
+            # A frame that is stopped at the top of a loop has yet to run that instruction.
+            dead = self._dead(index).difference(self._accesses[index][0])
+            is_dynamic = not _DYNAMIC.isdisjoint(self._accesses[index][0])
+            self._positions[offset] = Position(
+                frozenset() if is_dynamic else dead, self._loops.get(index, ())
+            )
         return self._positions[offset]
+
+    def loop_bodies(self) -> list[LoopBody]:
+        """Return the loops. Not every jump backwards makes one: handlers of exceptions lie at the end."""
+        before: dict[int, list[int]] = {}
+        for index in range(len(self._ops)):
+            for after in self._followers(index):
+                before.setdefault(after, []).append(index)
+        bodies: dict[int, set[int]] = {}
+        for top in sorted(top for top, sources in before.items() if max(sources) >= top):
+            outside = _reached([0], self._followers, besides=top)
+            if ends := [source for source in before[top] if source not in outside]:
+                bodies[top] = {top} | _reached(ends, lambda index: before.get(index, ()), besides=top)
+        # Python copies the test of a `while` to its end. Only `continue` jumps to the test at its beginning.
+        for test in [top for top in bodies if self._ops[top].opname not in ("FOR_ITER", "EXTENDED_ARG")]:
+            first = next((at for at in range(test, len(self._ops)) if self._line(at) != self._line(test)), -1)
+            if first in bodies and first in bodies[test] and self._ops[first].opname != "FOR_ITER":
+                bodies[first] = bodies.pop(test)
+        ends_of = [*self._offsets[1:], len(self._code.co_code)]
+        return [
+            LoopBody(
+                self._offsets[top],
+                min(filter(None, map(self._line, body)), default=0),
+                frozenset(offset for at in body for offset in range(self._offsets[at], ends_of[at], 2)),
+            )
+            for top, body in bodies.items()
+        ]
+
+    def _line(self, index: int) -> int | None:
+        positions = self._ops[index].positions
+        return positions.lineno if positions else None
 
     def _next(self, index: int) -> Iterator[tuple[int, bool]]:
         """Yield the instructions that may follow without an exception, and whether by a jump."""
@@ -156,6 +208,17 @@ class _Flow:
 
     def _followers(self, index: int) -> list[int]:
         return [*(after for after, _ in self._next(index)), *self._handlers.get(index, ())[:1]]
+
+
+def _reached(starts: list[int], following: Callable[[int], Iterable[int]], *, besides: int) -> set[int]:
+    """Return the instructions that these lead to without passing one of them."""
+    found = set(starts) - {besides}
+    todo = list(found)
+    while todo:
+        new = set(following(todo.pop())) - found - {besides}
+        found |= new
+        todo += new
+    return found
 
 
 def _globals_read(op: dis.Instruction) -> tuple[str, ...]:

@@ -38,6 +38,8 @@ from gridagent.train.variables.scopes import LOOP, Scope, Stack, UnreadableLoop,
 
 #: How the name of an attribute begins that cannot be set, such as an object's class.
 FIXED = "("
+#: The attribute of a `DataLoader` that stands for its persistent workers. See `watcher/passes.py`.
+WORKERS_STARTED = "_gridagent_workers"
 _CONTAINERS: tuple[type, ...] = (dict, list, set, deque)
 MAPPINGS = (dict, OrderedDict, defaultdict)
 _PLAIN_LIBRARY_CLASSES = (types.SimpleNamespace, Namespace, UserDict, UserList, ChainMap)
@@ -178,7 +180,7 @@ class Instance(Kind):
                 pass
         for name in around.registered.skipped.get(id(value), ()):
             found.pop(name, None)
-        if issubclass(kind, DataLoader) and not found.get("persistent_workers"):
+        if issubclass(kind, DataLoader) and (WORKERS_STARTED in found or not found.get("persistent_workers")):
             found.pop("_iterator", None)  # torchdata keeps the last one, and never continues it
         if _is_script_class(kind):
             found["(class)"] = kind
@@ -724,7 +726,7 @@ def _generator_kind(value: Any) -> Kind | Leaf:
     package = process.package_of(value.gi_frame and value.gi_frame.f_globals.get("__name__"))
     if package == "gridagent":
         return Leaf.HANDLE
-    return Leaf.OPAQUE if package in ("torch", "accelerate", "datasets") else GENERATOR
+    return Leaf.OPAQUE if package in ("torch", "datasets") else GENERATOR
 
 
 @_per_class

@@ -15,6 +15,7 @@ from gridagent.train.variables.records import ROOT, Records, is_tagged, tagged_v
 
 ABSENT: Any = object()
 _COMPOSITES = (encoding.TUPLE, encoding.PARTIAL, encoding.METHOD)
+_ONLY_BY_STEADY_WAYS = (kinds.ARRAY.tag, kinds.GENERATOR.tag, kinds.ITERATOR.tag)
 
 
 def by_start(theirs: Records, baseline: Baseline, own_changes: Records) -> dict[str, Any]:
@@ -22,6 +23,7 @@ def by_start(theirs: Records, baseline: Baseline, own_changes: Records) -> dict[
 
     A variable that the script assigns again and again may have named a row of its data, another one in each
     process. So a container or an array is paired only by a way that this process has not changed.
+    The same holds for an iterator, which this process may have read to its end.
     """
     paired: dict[str, str] = {}
     used: set[str] = set()
@@ -32,7 +34,7 @@ def by_start(theirs: Records, baseline: Baseline, own_changes: Records) -> dict[
         record, own_record = theirs.get(name), baseline.records[own]
         if record is None or name in paired or own in used or record[:2] != own_record[:2]:
             continue
-        if not is_steady and (record[0] == kinds.ARRAY.tag or record[1].startswith("builtins:")):
+        if not is_steady and (record[0] in _ONLY_BY_STEADY_WAYS or record[1].startswith("builtins:")):
             continue
         paired[name] = own
         used.add(own)

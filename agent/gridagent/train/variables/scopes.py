@@ -180,9 +180,12 @@ class Stack:
 
 
 def _callers() -> list[FrameType]:
-    """Return the frames up to the script's first: a rank and a spare are launched differently."""
+    return frames_from(sys._getframe(1).f_back)  # the caller's own would hold this list, and never be freed
+
+
+def frames_from(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and its callers up to the script's first. A spare is launched differently."""
     found = []
-    frame = sys._getframe(1).f_back  # the caller's own would hold this list, and never be freed
     while frame is not None:
         found.append(frame)
         if _is_first(frame):

@@ -5,7 +5,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -300,9 +300,22 @@ class Variables:
         found = _each_once(records.stuck_in(records.reachable(self._baseline.records, snapshot.changes)))
         for loop in self._around.stack.library_loops() if self._has_own_loop else ():
             found.append(Stuck("", "it is in an installed library", loop))
-        now = self._read_hooks()
+        return found + self.changed_hooks()
+
+    def changed_hooks(self) -> list[Stuck]:
+        """Return the modules and optimizers whose hooks a new process would not have."""
+        now = self._read_hooks() if self._steps and self._baseline else self._hooks
         added = (name for name in now | self._hooks if now.get(name) != self._hooks.get(name))
-        return found + [Stuck(name, "its hooks have changed since the first step") for name in added]
+        return [Stuck(name, "its hooks have changed since the first step") for name in added]
+
+    def reachable(self, tags: Collection[str]) -> dict[str, tuple[str, Any]]:
+        """Return the tag and the object for all of these kinds that the script holds now, by name."""
+        snapshot = self.capture(whole=True)
+        if snapshot.failure or (baseline := self._baseline) is None:
+            return {}
+        objects = {name: node.value for name, node in baseline.nodes.items()} | snapshot.objects
+        found = records.reachable(baseline.records, snapshot.changes).items()
+        return {name: (one[0], objects[name]) for name, one in found if one[0] in tags and name in objects}
 
     def holds(self, value: Any) -> bool:
         """Return whether an object has been among them since the first step."""
@@ -417,10 +430,14 @@ def plain_name(name: str) -> str:
     )
 
 
+def subject_of(stuck: Stuck) -> str:
+    """Return what cannot move, for the middle of a sentence."""
+    return f"the position of the loop at {stuck.loop}" if stuck.loop else f"`{plain_name(stuck.name)}`"
+
+
 def describe(stuck: Stuck) -> str:
     """Return a line for a plan."""
-    name = plain_name(stuck.name)
-    what = f"{stuck.loop}: the position of this loop" if stuck.loop else f"`{name}`"
+    what = f"{stuck.loop}: the position of this loop" if stuck.loop else subject_of(stuck)
     if stuck.why.startswith(encoding.HIDDEN_POSITION):
         remedy = (
             "Register the loader, and read it with `session.batches(loader)`; or index a list by a counter"

@@ -1,0 +1,1 @@
+"""The parts with which `frameworks/plain_loop.py` saves a training loop that nobody has changed."""
