@@ -72,6 +72,7 @@ class Options:
     restarts: Mapping[str, str] = field(default_factory=dict)  #: options of `gridagent exec` -> their values
     extras: Extras = field(default_factory=Extras)
     uses_all_restarts: bool = False  #: the user has given --max-restarts
+    launchers_settings: Mapping[str, str] = field(default_factory=dict)  #: see `other_launchers.Start`
     given: torchrun_line.Line | None = None
 
 
@@ -179,6 +180,7 @@ def _take_secret() -> str:
 def _resolve(options: Options) -> Launch:
     flags = options.rendezvous
     script = scripts.inspect(options.command, os.environ)
+    script = replace(script, variables={**script.variables, **options.launchers_settings})
     may_be_plain = scripts.may_be_plain_loop(script) and options.framework is not False
     if options.framework is not None and script.framework != SESSION:
         script = replace(script, framework=(script.framework or scripts.UNKNOWN) if options.framework else "")

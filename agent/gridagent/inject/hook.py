@@ -57,6 +57,13 @@ def start() -> None:
     global has_run, started_in
     has_run = True
     settings = json.loads(os.environ.get(HOOK) or "{}")
+    if dry_run := settings.get("dry_run"):
+        from gridagent.inject.dry_run import DryRun
+
+        del os.environ[HOOK]  # the Pythons that it starts only help it
+        DryRun(*dry_run).begin(imports := ImportWatch())
+        sys.meta_path.insert(0, imports)
+        return
     with contextlib.suppress(OSError):
         started_in = os.getcwd()
     if hidden := _forget("hidden"):

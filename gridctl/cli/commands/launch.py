@@ -18,12 +18,21 @@ class OwnParsing(TyperCommand):
     """Reads the line as torchrun does, and leaves it in `context.meta["line"]`."""
 
     def parse_args(self, context: Any, args: list[str]) -> list[str]:
-        from gridctl.launch import torchrun_line
+        from gridctl.launch import other_launchers, torchrun_line
 
         own = {name: not getattr(one, "is_flag", True) for one in self.params for name in one.opts}
         line = torchrun_line.read(args, own, os.environ)
         context.meta["launch_words"] = list(args)
         context.meta["line"] = line
+        has_ranks = any(word.startswith("--nproc-per-node") for word in line.options)
+        if start := other_launchers.what_it_starts(line.command, os.environ, has_ranks=has_ranks):
+            os.environ.update(start.environ)
+            context.meta["settings"] = start.settings
+            theirs = torchrun_line.read(start.options, own, {})
+            line = torchrun_line.Line(
+                [*theirs.options, *line.options], theirs.extras | line.extras, start.command
+            )
+        context.meta["extras"] = line.extras
         return super().parse_args(context, [*line.options, "--", *line.command])
 
 
@@ -177,6 +186,7 @@ def launch(
     continues a job that was stopped, and other commands find the job when you run them in its folder.
 
     torchrun's other options work too, such as --tee, --log-dir and --shutdown-timeout, as do PET_ variables.
+    After --, you may also give the whole line of torchrun, accelerate, deepspeed, axolotl or swift.
 
     Exits with the training's status. A job that can be continued exits with 130 after Ctrl-C, with 143 after
     `gridctl jobs stop`, and otherwise with 75.
@@ -209,7 +219,7 @@ def launch(
         "--resume-args": resume_args,
         "--test-nodes": "yes" if test_nodes or node_check else "",
     }
-    extras = torchrun_line.extras_of(context.meta["line"].extras, os.environ)
+    extras = torchrun_line.extras_of(context.meta["extras"], os.environ)
     options = main.Options(
         command=script.rank_command(
             command or [], is_module=module, no_python=no_python, runs_path=extras.runs_path
@@ -228,6 +238,7 @@ def launch(
         restarts={option: value for option, value in restarts.items() if value},
         extras=extras,
         given=context.meta["line"],
+        launchers_settings=context.meta.get("settings", {}),
         uses_all_restarts=max_restarts is not None,
     )
     main.check(options)

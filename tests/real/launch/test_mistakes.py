@@ -30,9 +30,9 @@ def message(launcher: Launcher, status: int) -> str:
         (["--folder=/not/mounted/jobs"], COMMAND, "/not/mounted does not exist"),
         (["--continue=other"], COMMAND, "has no job 'other'"),
         ([], ("python", "trian.py"), "trian.py does not exist"),
-        ([], ("torchrun", "train.py"), "takes the place of torchrun"),
+        ([], ("mpirun", "python", "train.py"), "takes the place of mpirun"),
     ],
-    ids=["number", "rank", "duration", "receiver", "folder", "job", "script", "torchrun"],
+    ids=["number", "rank", "duration", "receiver", "folder", "job", "script", "mpirun"],
 )
 def test_a_wrong_line_is_named_before_any_rank_starts(machine, flags, command, text) -> None:
     training = Training(machine.folder, COUNTER, 1)
