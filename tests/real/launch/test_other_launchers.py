@@ -38,7 +38,8 @@ LINES = {
         {"ROLE_NAME": "worker"},
     ),
     "deepspeed": (
-        "python -m deepspeed.launcher.runner -H hosts --no_ssh_check --master_addr 127.0.0.1 train.py --rate 3",
+        "python -m deepspeed.launcher.runner -H hosts --no_ssh_check --master_addr 127.0.0.1"
+        " train.py --rate 3",
         {"LOCAL_SIZE": "2"},
     ),
     "axolotl": ("./axolotl train --rate 3", ACCELERATE),
