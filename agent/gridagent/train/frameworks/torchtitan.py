@@ -10,6 +10,7 @@ import functools
 import importlib
 import inspect
 import logging
+import os
 import time
 from collections.abc import Callable, Iterator
 from types import ModuleType
@@ -23,6 +24,7 @@ from gridagent.train.common.wrapping import replaced, wrap
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.resizing import Resizing
 from gridagent.train.frameworks.run import Run, is_shadowing, is_warming, session_blocker
+from gridagent.train.injected import WATCHES_LOOP
 from gridagent.train.loaders.adapters import LoaderWithEpochs
 from gridagent.train.rank.context import CONTEXT
 from gridagent.train.state import earlier
@@ -48,7 +50,7 @@ def install(_package: ModuleType) -> None:
     try:
         checkpoint, metrics, config = (importlib.import_module(f"torchtitan.{name}") for name in names)
     except ImportError as error:
-        NOTICES.warn_no_handover(f"this torchtitan lacks a module that gridagent uses ({error})")
+        _do_without(f"this torchtitan lacks a module that gridagent uses ({error})")
         return
     needs = [
         (checkpoint.CheckpointManager, "load save _should_save _create_checkpoint_id"),
@@ -56,11 +58,17 @@ def install(_package: ModuleType) -> None:
         (config, "JobConfig"),
     ]
     if why := missing("torchtitan", needs):
-        NOTICES.warn_no_handover(why)
+        _do_without(why)
         return
     wrap(checkpoint.CheckpointManager, "load", _load)
     wrap(metrics, "_build_metric_logger", _build_tracker)
     wrap(config.JobConfig, "maybe_log", lambda call, job: None if is_warming() else call(job))
+
+
+def _do_without(why: str) -> None:
+    """The loop of another release is left to the watcher."""
+    if not os.environ.get(WATCHES_LOOP):
+        NOTICES.warn_no_handover(f"{why} (`gridctl launch --protect checkpoint` saves any other loop)")
 
 
 def _load(load: Callable[..., bool], checkpointer: Any, *args: Any, **kwargs: Any) -> bool:

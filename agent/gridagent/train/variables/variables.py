@@ -300,11 +300,11 @@ class Variables:
         found = _each_once(records.stuck_in(records.reachable(self._baseline.records, snapshot.changes)))
         for loop in self._around.stack.library_loops() if self._has_own_loop else ():
             found.append(Stuck("", "it is in an installed library", loop))
-        return found + self.changed_hooks()
+        return found + self._changed_hooks()
 
-    def changed_hooks(self) -> list[Stuck]:
+    def _changed_hooks(self) -> list[Stuck]:
         """Return the modules and optimizers whose hooks a new process would not have."""
-        now = self._read_hooks() if self._steps and self._baseline else self._hooks
+        now = self._read_hooks()
         added = (name for name in now | self._hooks if now.get(name) != self._hooks.get(name))
         return [Stuck(name, "its hooks have changed since the first step") for name in added]
 

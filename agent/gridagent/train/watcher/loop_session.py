@@ -31,8 +31,10 @@ from gridagent.train.watcher.passes import LoaderWatch
 SKIPPED_MAX = 32
 #: The ranks learn of each other's refusal within this time.
 _POLL_S = 5.0
-#: Looking for new hooks may take this share of the time.
-_HOOKS_SHARE = 0.002
+#: Between two saves, looking for what they would lack may take this share of the time.
+_LOOK_SHARE = 0.002
+#: A new hook brings such a look forward, unless a library makes hooks in every step, as FSDP does.
+_HARMLESS_HOOKS_MAX = 8
 _KEY = "gridagent/loop"
 
 
@@ -76,7 +78,8 @@ class LoopSession(Session):
         self._skipped_in_row = 0
         self._stuck: list[Stuck] | None = None
         self._hook_number = RemovableHandle.next_id
-        self._hooks_due_s = 0.0
+        self._harmless_hooks = 0  #: the looks for which a new hook has been a false alarm
+        self._look_s = 0.0
         self._poll_s = time.monotonic() + _POLL_S
         if self.is_owner and not self.rank:
             say(f"the loop at {place} is saved as it is, without a change to the script")
@@ -138,13 +141,21 @@ class LoopSession(Session):
         return True
 
     def _check_before_save(self) -> None:
-        if name := self._gradients.step_ended():
+        hooks_before = RemovableHandle.next_id
+        name = self._gradients.step_ended()
+        self._hook_number += RemovableHandle.next_id - hooks_before  # those are our own
+        if name:
             raise Refusal(f"the gradients of `{name}` add up from one step to the next")
         now_s = time.monotonic()
-        if RemovableHandle.next_id != self._hook_number and now_s >= self._hooks_due_s:
-            self._hook_number = RemovableHandle.next_id
-            _refuse_any(self.state.variables.changed_hooks())
-            self._hooks_due_s = now_s + (time.monotonic() - now_s) / _HOOKS_SHARE
+        has_new_hook = (
+            RemovableHandle.next_id != self._hook_number and self._harmless_hooks < _HARMLESS_HOOKS_MAX
+        )
+        if has_new_hook or now_s >= self._look_s or self.runtime.preemption is not None:
+            variables = self.state.variables
+            _refuse_any(variables.find_stuck(variables.capture(whole=True)))
+            self._look_s = now_s + (time.monotonic() - now_s) / _LOOK_SHARE
+        self._harmless_hooks += has_new_hook
+        self._hook_number = RemovableHandle.next_id
         if now_s >= self._poll_s and self.world_size > 1:
             self._poll_s = now_s + _POLL_S
             with contextlib.suppress(StoreTimeout, ConnectionError):
