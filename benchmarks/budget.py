@@ -1,10 +1,11 @@
 """What protection costs under the default budget, beside torchrun with DCP's asynchronous save.
 
-usage: python benchmarks/budget.py [--frameworks trainer lightning session] [--layers 2 80] [--steps-s 0.1 2]
-                                   [--rounds 24]
+usage: python benchmarks/budget.py [--frameworks trainer lightning session plain] [--layers 2 80]
+                                   [--steps-s 0.1 2] [--rounds 24]
 
 One script (`peers/deep_model.py`) runs on two ranks, under `gridctl launch` with its defaults and under
 torchrun. A sleep fills its steps up to the given time. Once gridctl has settled, the jobs take turns.
+`plain` is another script (`peers/plain_loop.py`), which needs `--protect checkpoint`.
 
 steps       the mean of the paired turns, with its standard error. It includes slots, and any snapshot.
 thread      the same for the processor time of rank 0's training thread alone
@@ -40,6 +41,7 @@ from support.fleets.agents import wait_for
 from support.fleets.one_line import Workstation, workstation
 
 SCRIPT = Path(__file__).parent / "peers" / "deep_model.py"
+PLAIN_SCRIPT = SCRIPT.with_name("plain_loop.py")
 DAY_S = 86_400.0
 TURN_S = 1.0
 SAVES = 4
@@ -60,17 +62,20 @@ class Pair:
         )
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         arguments = [framework, str(layers)]
+        script = SCRIPT
+        if framework == "plain":
+            script, level = PLAIN_SCRIPT, "checkpoint"
         began_s = time.monotonic()
         with (self.folder / "bare.log").open("w") as log:
             self.bare = subprocess.Popen(
-                [*torchrun, "--nproc-per-node=2", SCRIPT, self.folder, "bare", *arguments],
+                [*torchrun, "--nproc-per-node=2", script, self.folder, "bare", *arguments],
                 env=machine.environ,
                 stdout=log,
                 stderr=log,
             )
         wait_for("torchrun's first step", (self.folder / "bare-0.pid").exists)
         self.startup_s = time.monotonic() - began_s
-        command = ("python", str(SCRIPT), str(self.folder), "ours", *arguments)
+        command = ("python", str(script), str(self.folder), "ours", *arguments)
         machine.launch("--nproc-per-node=2", "--job=train", f"--protect={level}", command=command)
         wait_for("gridctl's first step", (self.folder / "ours-0.pid").exists)
 
@@ -107,6 +112,8 @@ class Pair:
             cadence = (rank["replication"] or {}).get("cadence", {})
             has_slots = rank["slot_steps"] or not cadence.get("slot_share")
             is_settled = rank["costs"].get("snapshot_s") and has_slots and cadence == last
+            if not rank["attempts"]:  # it takes no snapshots
+                is_settled = rank["slot_steps"]
             same, last = same + 1 if is_settled else 0, cadence
 
     def recovery_s(self) -> float:
@@ -183,7 +190,7 @@ def measure(pair: Pair, wanted_s: float, rounds: int) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--frameworks", nargs="+", default=["trainer", "lightning", "session"])
+    parser.add_argument("--frameworks", nargs="+", default=["trainer", "lightning", "session", "plain"])
     parser.add_argument("--layers", nargs="+", type=int, default=[2, 80])
     parser.add_argument("--steps-s", nargs="+", type=float, default=[0.1, 2.0])
     parser.add_argument("--rounds", type=int, default=24)

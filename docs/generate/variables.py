@@ -99,6 +99,7 @@ A script may read these. Do not set them.
 | `GRIDAGENT_SAVE_SPACE` | How many bytes those saves may take. |
 | `GRIDAGENT_FRAMEWORK_SAVES` | With `1`, the rank has no adapter, and its framework saves in its own format. |
 | `GRIDAGENT_ACCEPTS_CHANGES` | With `1`, the job was launched with `--continue`. |
+| `GRIDAGENT_WATCHES_LOOP` | With `1`, gridctl saves the script's [plain loop](../train/plain-loop.md). |
 | `GRIDAGENT_SAVES_ARE_LOCAL` | `1` if each node has such a folder of its own. |
 | `GRIDAGENT_SAVES_ARE_CARRIED` | `1` if a bucket carries that folder to the job's next machine. |
 | `GRIDAGENT_ROUTES` | Where a runner sends its rank's output: `--tee`, `--redirects` and `--log-dir`. |

@@ -84,9 +84,10 @@ class Story:
     def loads(self, level=LIVE, of=SNAPSHOTS) -> int | None:
         """Return the step from which a restart goes on, if the node has slots of the steps 20 to 22."""
         slots = [Snapshot(of, rank, 0, step, SLOT) for rank in (0, 1) for step in (20, 21, 22)]
-        series, rewinds = series_after(self.state, SAVED, level)
-        found = newest_slots({"n1": slots}, {0: "n1", 1: "n1"}, series, SAVED, rewinds)
-        return found[1] if found and not doubt_since(self.state, SAVED, ["n1"]) else None
+        for series, rewinds in series_after(self.state, SAVED, level):
+            if found := newest_slots({"n1": slots}, {0: "n1", 1: "n1"}, series, SAVED, rewinds):
+                return None if doubt_since(self.state, SAVED, ["n1"]) else found[1]
+        return None
 
 
 @pytest.fixture
@@ -95,7 +96,8 @@ def story() -> Story:
 
 
 def test_each_level_has_its_series(story):
-    assert (story.loads(), story.loads(of=OTHER), story.loads(of=SAVES)) == (22, None, None)
+    assert (story.loads(), story.loads(of=OTHER)) == (22, None)
+    assert story.loads(of=SAVES) == 22  # where ranks without attempts keep them
     assert (story.loads(CHECKPOINT), story.loads(CHECKPOINT, SAVES)) == (None, 22)
 
 
