@@ -94,8 +94,9 @@ class LoopWatcher:
             if self._backwards > _BACKWARDS_MAX and is_long and not self._has_other_protection():
                 self._give_up("the script calls no uncompiled step() of a torch optimizer")
         backward(tensors, *args, **kwargs)
-        if type(tensors) is torch.Tensor and not tensors.ndim:
-            self._loss = tensors.detach()
+        # Models that are updated in turns, as in a GAN, have no one loss whose rise would be a fault.
+        is_loss = type(tensors) is torch.Tensor and not tensors.ndim and not self._stepped
+        self._loss = tensors.detach() if is_loss else None
 
     def _before_update(self, optimizer: Optimizer, *_: Any) -> None:
         if not self._is_on or torch.compiler.is_compiling() or os.getpid() != self._pid:

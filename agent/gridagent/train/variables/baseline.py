@@ -36,7 +36,7 @@ from gridagent.train.variables.nodes import GONE
 from gridagent.train.variables.nodes import Node as Node
 from gridagent.train.variables.process import Process
 from gridagent.train.variables.quick_changes import QuickChanges
-from gridagent.train.variables.records import CONTENT, ROOT, reachable
+from gridagent.train.variables.records import CONTENT, ROOT, Links, reachable
 from gridagent.train.variables.scopes import Scope
 
 #: Of a larger container no copy is kept, so that a change is found only in its samples.
@@ -68,6 +68,7 @@ class Baseline:
         encoder = Encoder(around, self.index, Chunks(), encoding.START, is_start=True)
         encoder.walk(encoder.value, root, ROOT)
         self.records, self.blobs = encoder.records, encoder.blobs
+        self.links = Links(self.records)
         self.chunk_items = encoder.chunk_items
         self.nodes = {name: self._node(name, encoder.objects[name]) for name in self.records}
         self.index.names = {id(node.value): name for name, node in self.nodes.items()}
@@ -263,11 +264,15 @@ class Baseline:
         self._hot.update(dict.fromkeys(changed))
         return snapshot
 
+    def reachable(self, snapshot: Snapshot, roots: Iterable[str] = (ROOT,)) -> dict[str, Record]:
+        """Return the records of the objects that the script holds at a snapshot, nearest first."""
+        return reachable(self.records, snapshot.changes, roots, self.links)
+
     def tidy_up(self, snapshot: Snapshot) -> None:
         """After `look_closely`: forget what the script has let go, and sort the nodes anew."""
         # A function that is not running now may be called again, with the same arguments.
         roots = [name for name, node in self.nodes.items() if node.kind is kinds.VALUES]
-        self._forget(self.nodes.keys() - reachable(self.records, snapshot.changes, roots).keys())
+        self._forget(self.nodes.keys() - self.reachable(snapshot, roots).keys())
         self._sort(self._changed_nodes(snapshot))
 
     def _changed_nodes(self, snapshot: Snapshot) -> list[Node]:

@@ -366,6 +366,11 @@ class Globals(Kind):
             if name[:2] != "__" and (name not in dead or type(item) in SCALARS)
         }
 
+    def views(self, value: Any) -> list[Collection[Any]] | None:
+        """Which variables of a running module count depends on the line that it has reached."""
+        is_running = value["__name__"] == "__main__" or getattr(value.get("__spec__"), "_initializing", False)
+        return None if is_running else [value.keys(), value.values()]
+
     def set_attributes(self, value: Any, wanted: Mapping[str, Any], removed: Iterable[str]) -> None:
         value.update(wanted)
 

@@ -56,8 +56,29 @@ def tagged_values(record: Record) -> Iterator[tuple[Any, Any]]:
             todo += [(key, part) for part in encoded[1 if encoded[0] == encoding.ID else 2 :]]
 
 
-def reachable(start: Records, changes: Records, roots: Iterable[str] = (ROOT,)) -> dict[str, Record]:
+class Links:
+    """Knows what the records of one baseline refer to. A large checkout has thousands that never change."""
+
+    def __init__(self, start: Records) -> None:
+        self._start = start
+        self._known: dict[str, list[tuple[Any, Any]]] = {}
+
+    def of(self, name: str, record: Record) -> list[tuple[Any, Any]]:
+        """Return those of `tagged_values` that are another object, or cannot move."""
+        is_unchanged = record is self._start.get(name)
+        if is_unchanged and name in self._known:
+            return self._known[name]
+        found = [(key, encoded) for key, encoded in tagged_values(record) if encoded[0] in (NODE, STUCK)]
+        if is_unchanged:
+            self._known[name] = found
+        return found
+
+
+def reachable(
+    start: Records, changes: Records, roots: Iterable[str] = (ROOT,), links: Links | None = None
+) -> dict[str, Record]:
     """Return the effective records of the objects that `roots` lead to, nearest first."""
+    links = links or Links({})
     found: dict[str, Record] = {}
     todo = deque(roots)
     while todo:
@@ -65,21 +86,22 @@ def reachable(start: Records, changes: Records, roots: Iterable[str] = (ROOT,)) 
             record := effective(start.get(name), changes.get(name))
         ):
             found[name] = record
-            todo += [encoded[1] for _, encoded in tagged_values(record) if encoded[0] == NODE]
+            todo += [encoded[1] for _, encoded in links.of(name, record) if encoded[0] == NODE]
     return found
 
 
-def stuck_in(records: Records) -> list[Stuck]:
+def stuck_in(records: Records, links: Links | None = None) -> list[Stuck]:
     """Return what cannot move, given the result of `reachable`."""
+    links = links or Links({})
     found, loops = [], dict[str, str]()
     for name, record in records.items():
-        for key, encoded in tagged_values(record):
+        for key, encoded in links.of(name, record):
             is_loop = record[0] == kinds.VALUES.tag and key is not None and key.startswith(LOOP)
             loop = (
                 record[2][f"({key})"]
                 if is_loop
                 else loops.get(name, "")
-                if key and kinds.is_fixed(key)
+                if name in loops and key and kinds.is_fixed(key)
                 else ""
             )
             if encoded[0] == NODE and loop:

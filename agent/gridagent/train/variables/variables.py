@@ -297,7 +297,7 @@ class Variables:
         """Return what a new process would lack."""
         if snapshot.failure or self._baseline is None:
             return [Stuck(_ALL, snapshot.failure)]
-        found = _each_once(records.stuck_in(records.reachable(self._baseline.records, snapshot.changes)))
+        found = _each_once(records.stuck_in(self._baseline.reachable(snapshot), self._baseline.links))
         for loop in self._around.stack.library_loops() if self._has_own_loop else ():
             found.append(Stuck("", "it is in an installed library", loop))
         return found + self._changed_hooks()
@@ -314,7 +314,7 @@ class Variables:
         if snapshot.failure or (baseline := self._baseline) is None:
             return {}
         objects = {name: node.value for name, node in baseline.nodes.items()} | snapshot.objects
-        found = records.reachable(baseline.records, snapshot.changes).items()
+        found = baseline.reachable(snapshot).items()
         return {name: (one[0], objects[name]) for name, one in found if one[0] in tags and name in objects}
 
     def holds(self, value: Any) -> bool:
