@@ -16,10 +16,10 @@ import random
 import sys
 import types
 from argparse import Namespace
-from collections import ChainMap, OrderedDict, UserDict, UserList, defaultdict, deque
+from collections import ChainMap, OrderedDict, UserDict, UserList, abc, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from itertools import chain
 from typing import Any, TypeVar
 
@@ -439,6 +439,22 @@ class Function(Instance):
         return {**vars(value), **{f"({name})": item for name, item in fixed.items()}}
 
 
+class _Referents:
+    """A live view of what an object refers to."""
+
+    def __init__(self, owner: object) -> None:
+        self._read = partial(gc.get_referents, owner)
+
+    def __iter__(self) -> abc.Iterator[Any]:
+        return iter(self._read())
+
+    def __len__(self) -> int:
+        return len(self._read())
+
+    def __contains__(self, item: object) -> bool:
+        return item in self._read()
+
+
 class Cell(Kind):
     """A variable that functions share."""
 
@@ -449,6 +465,9 @@ class Cell(Kind):
             return {"": value.cell_contents}
         except ValueError:  # not assigned yet
             return {}
+
+    def views(self, value: Any) -> list[Collection[Any]]:
+        return [_Referents(value)]
 
     def make(self, kind: type, content: Any) -> Any:
         return types.CellType()
