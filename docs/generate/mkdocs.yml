@@ -47,6 +47,7 @@ nav:
       - train/clouds.md
       - train/levels.md
       - train/frameworks.md
+      - train/plain-loop.md
       - train/own-loop.md
       - train/launchers.md
       - train/sizes.md
