@@ -23,7 +23,10 @@ _GPU_SETTINGS = {
 class TrialOutcome:
     """What all processes of a trial computed."""
 
-    def __init__(self, traces: Iterable[Trace], world_size: int, steps: int) -> None:
+    def __init__(
+        self, traces: Iterable[Trace], world_size: int, steps: int, *, is_watched: bool = False
+    ) -> None:
+        self.is_watched = is_watched  #: it is a plain loop, which is found only after its first steps
         #: (step, rank) -> the losses; a step that was trained twice may have two.
         self.losses: dict[tuple[int, int], set[str]] = defaultdict(set)
         self.digests: dict[tuple[str, int], str] = {}  #: by (part, rank)
@@ -32,7 +35,9 @@ class TrialOutcome:
                 self.losses[step.step, trace.rank].add(step.loss_hex)
             if trace.final:
                 self.digests |= {(part, trace.rank): digest for part, digest in trace.final.digests.items()}
-        self.has_all_steps = all((s, rank) in self.losses for s in range(steps) for rank in range(world_size))
+        first = min((step for step, _ in self.losses), default=0) if is_watched else 0
+        wanted = ((step, rank) for step in range(first, steps) for rank in range(world_size))
+        self.has_all_steps = all(one in self.losses for one in wanted)
         self.has_all_states = all(("parameters", rank) in self.digests for rank in range(world_size))
 
 
@@ -54,6 +59,8 @@ def _compare_losses(baseline: TrialOutcome, other: TrialOutcome) -> tuple[str, s
     if not (baseline.has_all_steps and baseline.losses == other.losses):
         return "unknown", "the losses of some steps are missing"
     reported = [float.fromhex(loss) for losses in baseline.losses.values() for loss in losses if loss]
+    if not reported and baseline.is_watched:  # the final state alone decides
+        return "none", ""
     if not reported:
         return "unknown", "the script reports no loss: call session.end_step(loss=loss)"
     if not all(map(math.isfinite, reported)):
@@ -90,7 +97,7 @@ def judge(trial: TrialResult, outcomes: Mapping[str, TrialOutcome]) -> TrialResu
             steady = _compare_states(baseline, outcomes[trial.name], varying)
             found[1] = steady if steady[0] == "different" else found[1]
     (losses, _), (digests, _) = found
-    identity = "yes" if losses == digests == "identical" else "unknown"
+    identity = "yes" if losses in ("identical", "none") and digests == "identical" else "unknown"
     return replace(
         trial,
         losses=losses,

@@ -60,6 +60,7 @@ class Script:
     python: str  #: the interpreter for its runners
     read_variables: dict[str, str] = field(default_factory=dict)  #: that its files read -> a digest of each
     can_share_store: bool = False  #: it uses torch, and leaves it to the launcher where its ranks meet
+    calls_backward: bool = False  #: in its own code, as a plain loop does
     settings: dict[str, str] = field(default_factory=dict)  #: files that its code names -> a digest of each
 
     def changed_files(self) -> list[str]:
@@ -146,13 +147,16 @@ def inspect(command: list[str], environ: Mapping[str, str]) -> Script:
         framework=_framework(sources) or ("" if words else UNKNOWN),
         python=_runners_python(command[0], environ) if words else sys.executable,
         read_variables=identifying_digests(environ, patterns_read_by(readers, guesses=True)),
+        calls_backward=any(b".backward(" in content for content, _ in sources.values()),
         can_share_store=is_direct(command) and _can_share_store(sources),
     )
 
 
 def may_be_plain_loop(script: Script) -> bool:
     """Return whether nothing shows that it has a `Session`, or a trainer whose adapter fits all releases."""
-    return script.framework not in (SESSION, TRAINER, LIGHTNING)
+    if script.framework in (TRAINER, LIGHTNING):  # that is only a guess from its imports
+        return script.calls_backward
+    return script.framework != SESSION
 
 
 def count_ranks(text: str, python: str) -> int:
@@ -333,7 +337,7 @@ def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:
     imported = {name for _, names in sources.values() for name in names}
     if any(name.startswith("gridagent.train") for name in imported):
         return SESSION
-    has_trainer = any(_names_trainer(content) for content, _ in sources.values())
+    has_trainer = _names_foreign_trainer([content for content, _ in sources.values()])
     packages = {name.partition(".")[0] for name in imported}
     found = [framework for package, framework in _FRAMEWORKS.items() if package in packages]
     if found and (has_trainer or not found[-1].is_model_library):
@@ -342,15 +346,15 @@ def _framework(sources: Mapping[Path, tuple[bytes, set[str]]]) -> str:
     return UNKNOWN if any(map(_builds_on_framework, _distributions(libraries))) else ""
 
 
-def _names_trainer(content: bytes) -> bool:
-    """Return whether a source has a trainer in its code, and not only in a comment or a docstring."""
-    if not _TRAINER.search(content.decode(errors="replace")):
-        return False
-    nodes = list(_nodes(content))
+def _names_foreign_trainer(contents: Sequence[bytes]) -> bool:
+    """Return whether the code names a trainer that is not wholly its own. Comments do not count."""
+    naming = (content for content in contents if _TRAINER.search(content.decode(errors="replace")))
+    nodes = [node for content in naming for node in _nodes(content)]
     statements = (node.value for node in nodes if isinstance(node, ast.Expr))
     docstrings = {value for value in statements if isinstance(value, ast.Constant)}
+    own = {node.name for node in nodes if isinstance(node, ast.ClassDef) and not node.bases}
     words = (value for node in nodes if node not in docstrings for _, value in ast.iter_fields(node))
-    return any(isinstance(word, str) and _TRAINER.search(word) for word in words)
+    return any(isinstance(word, str) and _TRAINER.search(word) and word not in own for word in words)
 
 
 def _distributions(packages: set[str]) -> set[str]:

@@ -171,10 +171,24 @@ def test_a_job_is_proved_and_takes_checkpoints():
         wait_for("that spare is gone", lambda: no_spare(agent))
 
 
+_PLAIN_LOOP = """\
+import torch
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+optimizer = torch.optim.AdamW(model.parameters())
+for step in range(1000):
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    optimizer.step()
+"""
+
+
 @pytest.mark.matrix
-def test_the_demo_of_the_pages_script(tmp_path):
+@pytest.mark.parametrize("has_session", [True, False])
+def test_the_demo_of_the_pages_script(tmp_path, has_session):
     page = "start/try-it.md"
-    (tmp_path / "train.py").write_text(first_block(page, "python"))
+    (tmp_path / "train.py").write_text(first_block(page, "python") if has_session else _PLAIN_LOOP)
     done = subprocess.run(
         [*COMMAND, "demo", "--", "python", "train.py"],
         cwd=tmp_path,
@@ -184,4 +198,8 @@ def test_the_demo_of_the_pages_script(tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    compare(page, "gridctl demo", done.stdout)
+    if has_session:
+        compare(page, "gridctl demo", done.stdout)
+    else:
+        assert "result: bit-identical" in done.stdout
+        assert "--protect checkpoint" in done.stdout

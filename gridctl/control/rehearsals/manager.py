@@ -251,7 +251,10 @@ class RehearsalManager:
                 )
         if result.state == "done":
             outcomes[result.name] = TrialOutcome(
-                (t for _, t in traces), rehearsal.world_size, rehearsal.steps
+                (t for _, t in traces),
+                rehearsal.world_size,
+                rehearsal.steps,
+                is_watched=rehearsal.watches_loop,
             )
         if "repeat" in outcomes:
             rehearsal = replace(rehearsal, settings=missing_settings(rehearsal.facts, outcomes))

@@ -76,7 +76,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     state: str = "planned"  #: planned, running, done, failed, skipped
-    losses: str = "unknown"  #: identical, different or unknown
+    losses: str = "unknown"  #: identical, different or unknown; none: a plain loop has none
     digests: str = "unknown"  #: likewise, of the final state
     identity: str = "unknown"  #: yes if both are identical, no if one is different
     text: str = ""

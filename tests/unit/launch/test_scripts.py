@@ -85,6 +85,8 @@ def test_the_record_keeps_no_secret() -> None:
         ('"""Not for Trainer."""\nimport transformers  # nor Trainer', ""),
         ("import transformers\ngetattr(transformers, 'Trainer')", "Trainer"),
         ("from trl import SFTTrainer", "Trainer"),
+        ("import transformers\nclass Trainer: ...\nTrainer()", ""),
+        ("import transformers\nclass Trainer(transformers.Trainer): ...", "Trainer"),
         ("import transformers, lightning as L\nL.Trainer()", "Lightning"),
         ("from gridagent.train import Session\nfrom transformers import Trainer", script.SESSION),
         ("def broken(:\n", ""),
