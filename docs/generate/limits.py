@@ -17,6 +17,7 @@ A refusal exits with code 2 unless the table says otherwise. A command that runs
 |---|---|---|
 | **Compressed input** of `diagnose` and `replay` | any stretch unpacks to {gridctl.ports.compressed UNPACKED_FREE_BYTES in MiB} plus {gridctl.ports.compressed RATIO_MAX} times its size (gzip, and the members of tar and zip: {gridctl.ports.compressed GZIP_RATIO_MAX} times) | refused; unpack a genuine file first |
 | Window of xz or zstd | {gridctl.ports.compressed WINDOW_BYTES_MAX in MiB} | the same |
+| **`diagnose`**: one dump of the flight recorder, or one trace | {gridctl.ports.inputs WHOLE_BYTES_MAX in MiB}; loading a dump may take {gridctl.ports.dumps LOAD_S_MAX} s and {gridctl.ports.dumps MEMORY_BYTES_MAX in MiB}; of a trace, the first {gridctl.ports.traces ROWS_MAX} steps of ranks are read | that file is reported as `missing_data` |
 | **`diagnose`**: files, also in folders and archives | {gridctl.ports.inputs FILES_MAX} | refused |
 | Pipes and unpacked archives, together | {gridctl.ports.inputs SPOOL_BYTES_MAX in GiB} | refused; files on disk have no limit |
 | A line of a log | {gridagent.common.signals.lines LINE_CHARS_MAX} characters | its beginning is read; a line of over 256 KiB is reported as missing data |

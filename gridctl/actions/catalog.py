@@ -52,7 +52,7 @@ TASKS = {
         "fix": ("fix:fix", "Do what is recommended for an incident, job or node."),
         "incidents": ("incidents:incidents", "List open incidents."),
         "incident": ("incident:app", "Show, acknowledge, close or report an incident."),
-        "diagnose": ("diagnose:diagnose", "Explain a log or a tool's output."),
+        "diagnose": ("diagnose:diagnose", "Explain a log, a tool's output or a stuck job."),
         "collect": ("collect:collect", "Collect evidence from a node."),
         "swap": ("swap:app", "Move a node's ranks to spares while the job runs."),
         "recover": ("recover:app", "Recover a job that lost a rank, hangs or diverged."),
@@ -201,6 +201,7 @@ _PLACES = (
     Place("tenants", "operations.security:TenantsView", "whose jobs and nodes are whose", "tenant list"),
     Place("controllers", "operations.site:ControllersView", "the leader and its standbys", "ha status"),
     # Others
+    Place("running", "running:RunningView", "the training on this machine", "diagnose --running"),
     Place("incident", "incident:IncidentView", "evidence and timeline", "incident show", about=True),
     Place("runbook", "runbook:RunbookView", "the steps of a plan or a run", "run show", about=True),
     Place("help", "help:HelpView", "keys, actions and views", "--help"),
@@ -271,7 +272,7 @@ SHELL_ONLY = {
     " record, incident record, audit export, history export",
     "works on the history's files": "history stats, history compact, history retain, history import",
     "runs the training itself": "launch",
-    "works without a fleet": "diagnose, simulate, detect score, demo",
+    "works without a fleet": "simulate, detect score, demo",
     "describes the command line": "version, help exit-codes, help man, help schema, config schema",
     "says what the header says: whether the controller answers, and may act": "controller status",
 }

@@ -75,7 +75,7 @@ def verdicts(found: Sequence[Diagnosis], width: int, colour: bool) -> str:
         )
         if one.why.rule not in _SUMMARIES and not repeats:
             key = (one.why.rule, one.xid, one.sxid, one.severity, one.action, one.when, one.why.evidence[-1])
-            groups.setdefault(key, []).append(one)
+            groups.setdefault((*key, id(one)) if _is_of_job(one) else key, []).append(one)
     width = max(width, _WIDTH_MIN)
     calm = all(one.action == "none" for one in found)
     return "\n".join(
@@ -85,6 +85,11 @@ def verdicts(found: Sequence[Diagnosis], width: int, colour: bool) -> str:
 
 def _is_unread(one: Diagnosis) -> bool:
     return one.why.rule.startswith(("reading.", "nothing-understood"))
+
+
+def _is_of_job(one: Diagnosis) -> bool:
+    """Return whether it comes from a look at a running job. Its first line of evidence is then the answer."""
+    return one.why.rule.startswith("running.")
 
 
 def _block(group: Sequence[Diagnosis], headline: str, width: int, colour: bool) -> Iterator[str]:
@@ -102,6 +107,8 @@ def _headline(group: Sequence[Diagnosis], calm: bool) -> str:
     one = group[0]
     if _is_unread(one):
         return "Not understood"
+    if _is_of_job(one):
+        return one.why.evidence[0]
     action = _plain(one.action) + (f", {_WHEN[one.when]}" if one.when in _WHEN else "")
     if one.action == "restart_app" and one.when == "after_restart":
         action = _plain(one.action)
@@ -113,6 +120,7 @@ def _headline(group: Sequence[Diagnosis], calm: bool) -> str:
         action = "for information"
     elif one.action == "isolate_suspect_rank":
         ranks = [f"rank {event['rank']}" for other in group for event in other.events if "rank" in event]
+        ranks = ranks or [f"process {event['pid']}" for event in one.events if "pid" in event]
         action = f"check {_listed(ranks)} first" if ranks else action
     hosts = sorted({host for other in group for host in other.hosts})
     return f"{', '.join(hosts)}: {action}" if hosts else action[0].upper() + action[1:]
@@ -153,7 +161,7 @@ def _evidence(one: Diagnosis, shared: bool) -> Iterator[str]:
     """Yield the lines of evidence, each with the host and device that it does not name itself."""
     error = one.first_failure.error if one.first_failure else None
     device = one.pci
-    for line in one.why.evidence[:-1]:
+    for line in one.why.evidence[_is_of_job(one) : -1]:
         if line == f"{EXPLAINS}{error}":
             yield "this explains the job's error"
             continue

@@ -23,12 +23,15 @@ from gridctl.diagnose.input.text import Sifted
 from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
 from gridctl.diagnose.job.checkpoint_files import checkpoint_files
 from gridctl.diagnose.job.cuda_log import cuda_log
+from gridctl.diagnose.job.dumps import compare_dumps
 from gridctl.diagnose.job.endings import endings
 from gridctl.diagnose.job.first_failure import STOPS, first_failure
 from gridctl.diagnose.job.flight_recorder import flight_recorder
 from gridctl.diagnose.job.nccl import nccl
+from gridctl.diagnose.job.py_spy import py_spy
 from gridctl.diagnose.job.start_up import start_up
 from gridctl.diagnose.job.torch_log import torch_log
+from gridctl.diagnose.job.transport import transport
 from gridctl.diagnose.kubernetes.health import kubernetes
 from gridctl.diagnose.overrule import overruled, with_hosts
 from gridctl.diagnose.slurm.accounting import slurm_jobs
@@ -36,7 +39,7 @@ from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm, unexplained_nodes
 from gridctl.diagnose.slurm.stepd import slurmstepd
 from gridctl.diagnose.unread import UNREAD_RULES, first_unread_line, stands_alone, unread_inputs
-from gridctl.model.health.diagnosis import Diagnosis, InputText
+from gridctl.model.health.diagnosis import Diagnosis, DumpInput, InputText, TraceInput
 from gridctl.model.health.findings import SEVERITIES
 from gridctl.rules.diagnosis import clean, diagnosis_for_rule
 from gridctl.rules.tables import DetectPolicy
@@ -44,7 +47,7 @@ from gridctl.rules.tables import DetectPolicy
 #: Only this many diagnoses per rule are kept, the first ones.
 _SAME_RULE_MAX = 16_384
 #: Rules whose kind `none` answers a question about files or results.
-_NOT_ABOUT_HEALTH = ("checkpoint.", "resume.", "spare.")
+_NOT_ABOUT_HEALTH = ("checkpoint.", "resume.", "spare.", "running.", "trace.")
 
 Layer = Callable[[Sequence[InputText]], Iterable[Diagnosis]]
 
@@ -63,6 +66,8 @@ LAYERS: tuple[Layer, ...] = (
     endings,
     start_up,
     flight_recorder,
+    py_spy,
+    transport,
     slurm,
     slurm_events,
     slurmstepd,
@@ -77,14 +82,19 @@ LAYERS: tuple[Layer, ...] = (
 PROGRAM_LAYERS: tuple[Layer, ...] = (nccl, torch_log, cuda_log, endings, slurmstepd)
 
 
-def diagnose(inputs: Sequence[InputText], policy: DetectPolicy | None = None) -> list[Diagnosis]:
+def diagnose(
+    inputs: Sequence[InputText], policy: DetectPolicy | None = None, known: Sequence[Diagnosis] = ()
+) -> list[Diagnosis]:
     """Return all diagnoses, the most severe first; equally severe ones in the order of the layers.
 
     `policy` includes the site's Xid overrides; the default is the built-in policy.
+    `known`: what others have found in running jobs and in traces.
     """
     sifted: list[Sifted] = []
-    cleaned = [normalised(input_text, len(inputs), stands_alone) for input_text in inputs]
-    found = list(devices(cleaned, policy, sifted))
+    dumps = [(one.name, one.dump) for one in inputs if isinstance(one, DumpInput)]
+    texts = [one for one in inputs if not isinstance(one, DumpInput | TraceInput)]
+    cleaned = [normalised(input_text, len(texts), stands_alone) for input_text in texts]
+    found = [*known, *devices(cleaned, policy, sifted), *compare_dumps(dumps)]
     found += [diagnosis for layer in LAYERS for diagnosis in _first_of_each_rule(layer(sifted))]
     found = first_failure(sifted, [*found, *kubernetes(sifted, policy)])
     found = [*_first_of_each_rule(unread_inputs(sifted, found)), *found]

@@ -24,6 +24,7 @@ from gridctl.diagnose.gpu.gauges import GPUS_MAX, Gpu, Gpus
 from gridctl.diagnose.gpu.output import Verdict
 from gridctl.diagnose.gpu.outputs import Outputs
 from gridctl.diagnose.gpu.past_faults import Past, past_of
+from gridctl.diagnose.gpu.peers import odd_gpus
 from gridctl.diagnose.gpu.query import QueryXml
 from gridctl.diagnose.gpu.smi import Sample, record_sample
 from gridctl.diagnose.gpu.tables import Columns
@@ -281,7 +282,7 @@ class Reader:
         found = list(self._kernel.notices.among(found))
         if self._gpus.dropped:
             found.append(rule("smi.too_many", [f"{self._gpus.dropped} samples beyond {GPUS_MAX} GPUs"]))
-        return iter(found or self._all_clear())
+        return iter(found or list(odd_gpus(list(self._gpus))) or self._all_clear())
 
     def _host_diagnoses(self, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
         """Yield the host, probe and tool diagnoses, except those that a GPU's diagnosis explains."""

@@ -14,7 +14,7 @@ from gridctl.diagnose.job.unknown import origin_of_exception
 from gridctl.model.health.diagnosis import EXPLAINS, Diagnosis
 from gridctl.rules.diagnosis import clean, with_remarks
 
-_OF_JOB = ("cuda.", "job.", "nccl.", "torch.", "recorder.", "reading.")
+_OF_JOB = ("cuda.", "job.", "nccl.", "torch.", "recorder.", "reading.", "stacks.", "running.")
 _GPU_FAULTS = {
     *("gpu_lost", "gsp_timeout", "gsp_error", "pmu_halt", "ecc_uncontained", "ecc_uncorrectable_dram"),
     *("nvlink_error", "nvlink_fabric_error", "nvswitch_fatal", "driver_unresponsive", "amd_ras_fatal"),

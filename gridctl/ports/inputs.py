@@ -19,13 +19,17 @@ from typing import BinaryIO, cast
 from gridagent.common.signals.lines import strip_colours
 from gridctl.common.decoding import decode_log
 from gridctl.errors import ConfigError
-from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, DamagedInput, InputText
+from gridctl.model.health.diagnosis import WHOLE_CHARS_MAX, DamagedInput, DumpInput, InputText, TraceInput
 from gridctl.ports.bundles import archive_kind, members
 from gridctl.ports.compressed import UnreadableArchive, open_decompressed
+from gridctl.ports.dumps import DumpReader, is_dump
+from gridctl.ports.traces import is_trace, read_trace
 
 HELD_BYTES = 32 << 20
 SPOOL_BYTES_MAX = 16 << 30
 FILES_MAX = 65_536
+#: Of one dump of the flight recorder, or one trace.
+WHOLE_BYTES_MAX = 64 << 20
 _CONTROL = re.compile(r"[\x01-\x07\x0e-\x1a\x1c-\x1f]")
 _LONE_CR = re.compile(r"\r+(?=[^\r])")
 _BLOCK_BYTES = 128 << 10
@@ -52,6 +56,7 @@ class _Loader:
         self._closing = closing
         self._free_bytes = HELD_BYTES
         self._spool: BinaryIO | None = None
+        self._dumps = closing.enter_context(DumpReader())
 
     def load(self, path: Path) -> Iterator[InputText]:
         if str(path) == "-":
@@ -94,7 +99,12 @@ class _Loader:
     ) -> InputText:
         """Return one input. `regular`: the file, offset and path from which it can be read again."""
         held = bytearray(next(blocks, b""))
-        if _is_binary(bytes(held)):
+        if is_dump(held) or is_trace(held):
+            while len(held) <= WHOLE_BYTES_MAX and (block := next(blocks, b"")):
+                held += block
+            if found := self._structured(name, bytes(held)):
+                return found
+        if _is_binary(bytes(held[:_BLOCK_BYTES])):
             return DamagedInput(
                 name, "", "it is not text; pass what its tool prints, as `journalctl -k` does"
             )
@@ -114,6 +124,17 @@ class _Loader:
             end = os.fstat(file.fileno()).st_size
             text = _pieces_of_file(path, end) if path else _pieces_of(file, begin, end)
         return DamagedInput(name, text, problems[0]) if problems else InputText(name, text)
+
+    def _structured(self, name: str, data: bytes) -> InputText | None:
+        """Return a dump or a trace; None for JSON that is neither, or that has other text around it."""
+        try:
+            if len(data) > WHOLE_BYTES_MAX:
+                raise ValueError(f"it is larger than {WHOLE_BYTES_MAX >> 20} MiB")
+            if is_trace(data):
+                return TraceInput(name, "", read_trace(data))
+            return DumpInput(name, "", self._dumps.read(data))
+        except ValueError as error:
+            return None if data.lstrip().startswith(b"{") else DamagedInput(name, "", str(error))
 
     def _temporary(self, name: str) -> BinaryIO:
         try:

@@ -53,6 +53,8 @@ if TYPE_CHECKING:
 _CRUMB_CELLS = 24
 #: In a folder of `gridctl launch`, the console opens on this view, and shows it in place of the jobs.
 _FOLDER, _LAUNCHED = "folder", "launched"
+#: On a machine without a fleet or such a folder, the console opens on this view.
+_RUNNING = "running"
 
 
 def view_class(name: str) -> type[View]:
@@ -117,7 +119,8 @@ class ConsoleApp(LiveApp, inherit_bindings=False):
         self.commands = Commands(self, self.action_flow)
         self._tabs, self._footer = Tabs(self.action_view), Footer(id="foot")
         self._line = Line(self.commands.complete, lambda: self.current_view.read_ahead(), self._submitted)
-        self._trail = Trail((_FOLDER if self.preferences.attach and not player else HOME, ""))
+        first = _FOLDER if self.preferences.attach else _RUNNING if self.preferences.is_bare else HOME
+        self._trail = Trail((HOME if player else first, ""))
         self._message = self.preferences.saved_layouts.problem
         self.themes = themes  #: Textual's own have no colours for states
         for theme in themes.values():

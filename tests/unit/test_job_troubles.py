@@ -8,7 +8,8 @@ from msgspec.structs import fields, replace
 from gridagent.wire import NodeStatus
 from gridagent.wire.rulings import Evidence, Ground, Wait
 from gridagent.wire.runner import Activity, Awaited, Failure, Peer, RunnerStatus, Stack
-from gridctl.detect.job import faults, repeats, stacks
+from gridctl.detect.job import faults, repeats
+from gridctl.diagnose.job import stacks
 from gridctl.detect.job.observation import JobObservation
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request

@@ -105,6 +105,7 @@ class Split(msgspec.Struct, frozen=True, array_like=True, gc=False):
     data_share: float  #: of about the last ten seconds
     waiting_share: float
     is_pipeline: bool = False  #: it sends to single ranks, so that their work may differ by design
+    stage: int = -1  #: of that pipeline; -1: unknown
 
     @property
     def text(self) -> str:

@@ -235,6 +235,7 @@ def _about_home(personal: "Preferences", console: Console) -> "Preferences":
         home=console.home,
         why_not=console.read_only_reason,
         context=console.home.context.name if console.home.context else "",
+        is_bare=not (console.home.context or console.home.job or console.home.fleet_file.exists()),
         policy=policy,
         problems=problems,
         play=lambda what: open_player(console.home, what),

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from gridagent.wire.runner import Stack
 from gridctl.control.fleet.operations import Operations
-from gridctl.detect.job import stacks
 from gridctl.detect.job.observation import JobObservation
+from gridctl.diagnose.job import stacks
 from gridctl.errors import GridctlError
 from gridctl.journal.state import POLICY
 from gridctl.model.recovery.ladder import Fault

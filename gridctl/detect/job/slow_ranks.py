@@ -36,6 +36,8 @@ _MEDIAN_VARIANCE = 2.0
 _PER_DISTANCE = 1.048
 #: A job as a whole is slow once its steps have been slow in so many windows.
 _SLOWED_WINDOWS = 20
+#: Within its stage, rank 0 may spend this share of the time on work of its own, such as logging.
+_FIRST_RANK_SHARE = 0.15
 DATA, COMPUTE, CPU = "data", "compute", "cpu"
 
 
@@ -70,11 +72,18 @@ class Slow(NamedTuple):
 
 
 class JobPace:
-    """For one job. Call `take` whenever its ranks may have reported."""
+    """For one job. Call `take` whenever its ranks may have reported.
 
-    def __init__(self, limits: Straggler) -> None:
+    Args:
+        limits: When a rank counts as slow.
+        is_stage: The ranks are those of one pipeline stage. They do the same work, so they need no past.
+    """
+
+    def __init__(self, limits: Straggler, *, is_stage: bool = False) -> None:
         self._limits = limits
-        self.slow: dict[int, Slow] = {}
+        self._is_stage = is_stage
+        self._stages: dict[int, JobPace] = {}
+        self._slow: dict[int, Slow] = {}
         self.windows = 0  #: since its processes last changed
         self._sessions: list[str] = []
         self._began: dict[int, Split] = {}  #: the present window
@@ -84,6 +93,12 @@ class JobPace:
         self._steps_s: deque[float] = deque(maxlen=_SLOWED_WINDOWS)
         self._usual_step_s = 0.0
         self._distances: deque[float] = deque(maxlen=_KEPT_WINDOWS * _SCATTER_RANKS_MAX)
+
+    @property
+    def slow(self) -> dict[int, Slow]:
+        """The ranks that hold the job back."""
+        in_stages = {rank: slow for pace in self._stages.values() for rank, slow in pace.slow.items()}
+        return self._slow | in_stages
 
     @property
     def slowed(self) -> tuple[float, float] | None:
@@ -97,24 +112,29 @@ class JobPace:
         """Return the share of the job's time that a rank has lately cost it."""
         recent = _medians(list(self._excess.get(rank, ()))[-_UNSURE_WINDOWS:])
         usual = _medians(self._usual.get(rank, ()))
-        return recent.own + recent.queued - usual.own - usual.queued
+        in_stage = [pace.share_of(rank) for pace in self._stages.values() if rank in pace._excess]
+        return max([recent.own + recent.queued - usual.own - usual.queued, *in_stage])
 
     def interrupt(self) -> None:
         """Drop the present window: gridctl itself holds the job up, or a rank is missing."""
         self._began = {}
+        for pace in self._stages.values():
+            pace.interrupt()
 
     def take(self, ranks: Sequence[Rank]) -> None:
         splits = {rank.rank: rank.split for rank in ranks if rank.split and rank.state == "training"}
         if len(splits) < max(self._limits.ranks_min, len(ranks)):
             self.interrupt()
             return
+        if not self._is_stage:
+            self._compare_within_stages(ranks, splits)
         sessions = [rank.session for rank in ranks]
         has_restarted = any(
             splits[rank].total_s < was.total_s for rank, was in self._began.items() if rank in splits
         )
         if sessions != self._sessions or has_restarted:
             self._usual = self._usual if len(sessions) == len(self._sessions) else {}
-            self._sessions, self._began, self._excess, self.slow, self.windows = sessions, {}, {}, {}, 0
+            self._sessions, self._began, self._excess, self._slow, self.windows = sessions, {}, {}, {}, 0
             self._steps_s.clear()
         if not (self._began and _has_started(ranks, splits, self._limits.start_steps)):
             self._began = splits
@@ -123,6 +143,15 @@ class JobPace:
             self.windows += 1
             if self.windows > _SETTLING_WINDOWS:
                 self._add(ranks, shares, is_pipeline=any(split.is_pipeline for split in splits.values()))
+
+    def _compare_within_stages(self, ranks: Sequence[Rank], splits: Mapping[int, Split]) -> None:
+        stages: dict[int, list[Rank]] = {}
+        for rank in ranks:
+            stages.setdefault(splits[rank.rank].stage, []).append(rank)
+        stages.pop(-1, None)
+        self._stages = {one: self._stages.get(one) or JobPace(self._limits, is_stage=True) for one in stages}
+        for stage, pace in self._stages.items():
+            pace.take(stages[stage])
 
     def _add(self, ranks: Sequence[Rank], shares: Mapping[int, _Shares], *, is_pipeline: bool) -> None:
         columns = [sorted(column) for column in zip(*shares.values(), strict=True)]
@@ -136,8 +165,8 @@ class JobPace:
             self._usual_step_s = median(self._steps_s)
         scatter = self._scatter()
         found = (self._judge(rank, scatter, step_s, is_pipeline=is_pipeline) for rank in ranks)
-        before, self.slow = self.slow, {slow.rank: slow for slow in found if slow}
-        if before and not self.slow:  # or the windows of the past would accuse it again
+        before, self._slow = self._slow, {slow.rank: slow for slow in found if slow}
+        if before and not self._slow:  # or the windows of the past would accuse it again
             for seen in self._excess.values():
                 while len(seen) > _UNSURE_WINDOWS // 3:
                     seen.popleft()
@@ -159,7 +188,9 @@ class JobPace:
     def _judge(self, rank: Rank, scatter: float, step_s: float, *, is_pipeline: bool) -> Slow | None:
         seen = list(self._excess[rank.rank])
         usual, doubt = _NONE, 0.0
-        if is_pipeline or rank.rank == 0:
+        if self._is_stage:
+            usual = _NONE._replace(own=_FIRST_RANK_SHARE if rank.rank == 0 else 0.0)
+        elif is_pipeline or rank.rank == 0:
             known = self._learn(rank.rank, seen, scatter)
             if len(known) < _USUAL_WINDOWS:
                 return None
@@ -181,7 +212,7 @@ class JobPace:
         known = self._usual.setdefault(rank, [])
         if len(known) < _USUAL_WINDOWS:
             known.append(seen[-1])
-        elif len(known) < _KEPT_WINDOWS and len(seen) > _USUAL_WINDOWS + _UNSURE_WINDOWS and not self.slow:
+        elif len(known) < _KEPT_WINDOWS and len(seen) > _USUAL_WINDOWS + _UNSURE_WINDOWS and not self._slow:
             # A slowness that is yet to be proven must not become usual.
             rise = _medians(seen[-_UNSURE_WINDOWS:]).own - _medians(known).own
             if rise < max(self._limits.share, scatter) or len(known) < 2 * _USUAL_WINDOWS:
@@ -191,7 +222,7 @@ class JobPace:
     def _slow_span(self, rank: int, excess: Sequence[float], scatter: float, doubt: float) -> int:
         """Return over how many windows a rank is slow; 0 if it is not. It stays so more easily."""
         limits = self._limits
-        if rank in self.slow:
+        if rank in self._slow:
             spans = (_UNSURE_WINDOWS, _SPANS_WINDOWS[0])
             return next((span for span in spans if median(excess[-span:]) > limits.share / 2), 0)
         # More ranks are more chances of an odd one, so each must stand out more.

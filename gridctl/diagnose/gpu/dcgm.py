@@ -66,15 +66,22 @@ class Check(msgspec.Struct):
     failed: list[int | None] = []
     warned: list[int | None] = []
     passed: bool = False
+    passed_gpus: set[int | None] = set()
     messages: list[tuple[int | None, str]] = []
 
     def result(self, word: str, gpus: list[int | None]) -> None:
         """Take a result of these GPUs; None stands for all."""
         word = word.lower()
-        self.passed |= word in ("pass", "healthy")
+        if word in ("pass", "healthy"):
+            self.passed = True
+            self.passed_gpus.update(gpus[: _ITEMS_MAX - len(self.passed_gpus)])
         if not word.startswith(("pass", "healthy", "skip", "not run")):
             indexes = self.warned if word.startswith("warn") else self.failed
             indexes += gpus[: _ITEMS_MAX - len(indexes)]
+
+    def is_odd(self, index: int | None) -> bool:
+        """Return whether a GPU has failed where at least as many others have passed."""
+        return index in self.failed and len(self.passed_gpus - {None}) >= len(set(self.failed))
 
     def message(self, index: int | None, text: str) -> None:
         """Take the start of a message."""
@@ -126,6 +133,8 @@ class CheckParser(Output):
                 self.sample([("index", index), meaning])
             elif meaning == "fabric.links_down" and unbridged:
                 self.verdict("dcgm.no_links", f"{check.name}: {text}", index)
+            elif meaning == "dcgm.setup" and "busyorunavailable" in squeezed and check.is_odd(index):
+                self.verdict("dcgm.odd_gpu", f"{check.name}: {text}", index)
             elif meaning != "dcgm.setup" or len(meanings) <= 1:
                 self.verdict(meaning, f"{check.name}: {text}", index)
 

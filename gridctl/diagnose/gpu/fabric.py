@@ -240,6 +240,8 @@ class Fabric:
         """Process a JSON document; return False if it is not about the fabric or its links."""
         keys = {key_of(str(name)): value for name, value in document.items()}
         about = [key for key in keys if "nvlink" in key or "fabric" in key or "p2p" in key]
+        if "isp2p" in keys:  # an entry of torch's flight recorder, which tells a message from a collective
+            return False
         if not any(isinstance(keys[key], list | bool | int) or "manager" in key for key in about):
             return False  # a domain's name alone does not show its health
         if len(self.topology) < _LINKS_MAX:

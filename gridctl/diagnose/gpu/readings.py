@@ -43,7 +43,7 @@ _UNREADABLE = (
     ("n/a", "not_supported"),
     ("not found", "not_supported"),
 )
-_WITH_UNIT = re.compile(r"(-?[0-9.]{1,24}) ?(?:%|x|°?[Cc]|W|MHz|Mhz|us|GB/s)")
+_WITH_UNIT = re.compile(r"(-?[0-9.]{1,24}) ?(?:%|x|°?[Cc]|W|MHz|Mhz|us|GB/s|MiB)")
 _SET, _CLEAR = ("yes", "active", "true"), ("no", "not active", "false")
 
 

@@ -33,6 +33,7 @@ pstate: pstate performance_state
 mig: mig.mode.current current_mig
 util_pct: utilization.gpu util_pct gpu_util util_gpu utilization util gputl DCGM_FI_DEV_GPU_UTIL
 util_pct: utilization_pct gpu_util_pct gpu_utilization sm_util gfx_activity gfx_util
+clock_mhz: sm_clock_mhz
 clock_mhz: clocks.current.sm clocks.sm clocks.current.graphics clocks.gr smclk pclk DCGM_FI_DEV_SM_CLOCK
 clock_max_mhz: clocks.max.sm clocks.max.graphics clocks.max.gr smmax DCGM_FI_DEV_MAX_SM_CLOCK
 pcie_gen: pcie.link.gen.current pcie.link.gen.gpucurrent pcie_gen pcie_gen_current gen pcilg
@@ -105,6 +106,7 @@ temp_margin_c: temperature.gpu.tlimit gpu_t.limit_temp gpu_temp_tlimit
 temp_slowdown_c: gpu_slowdown_temp gpu_temp_slow_threshold sdtmp DCGM_FI_DEV_SLOWDOWN_TEMP
 memory_temp_c: temperature.memory memory_current_temp memory_temp mem_temp mtemp mmtmp DCGM_FI_DEV_MEMORY_TEMP
 hotspot_temp_c: hotspot hotspot_temperature
+mem_used_mib: memory.used mem_used_mib DCGM_FI_DEV_FB_USED
 power_w: power.draw power_w power.draw.instant DCGM_FI_DEV_POWER_USAGE
 nvlink_recoveries: nrclt nlrec nllr nllrs
 nvlink_failed: nllrf

@@ -18,6 +18,7 @@ _DATE = r"(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun) [A-Z][a-z]{2} +[0-9]{1,2} [0-9:]{8} [0
 _MIG = re.compile(
     r"\| *+(?P<index>[0-9]{1,3})(?: ++[0-9]{1,3}){3} *+\|[^|]{1,60}\| *+[0-9]{1,3} ++(?P<ecc>[^| ]{1,20})"
 )
+_USED = re.compile(r" *+([0-9]{1,9})MiB")
 _MODE = re.compile(r"\| ++\| ++\| *+(?P<mode>[\w/!*]{1,12}) *+\|")
 #: Rules, headings, the second line of a MIG device, and the processes.
 _REST = re.compile(
@@ -55,6 +56,8 @@ class Summary(Output):
             self._named += [
                 p for name in ("fan", "power", "memory", "mode") for p in reading(name, row[name])
             ]
+            if used := _USED.match(row["memory"]):
+                self._named.append(("mem_used_mib", used[1]))
             self._whole = True
         elif row := _MIG.match(line):
             self.end()

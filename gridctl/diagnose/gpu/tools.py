@@ -9,6 +9,7 @@ import msgspec
 from gridagent.common.plural import plural
 from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.gpu.output import Verdict
+from gridctl.diagnose.gpu.peers import is_in_use
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import clean, rule
 
@@ -61,6 +62,13 @@ class Tools:
             verdicts = self._of(name) if name and name not in _ALL_CLEAR else []
             if name in _UNREACHED:
                 verdicts = [v for v in verdicts if not (v.pci and {(v.host, v.pci), ("", v.pci)} & decisive)]
+            elif name == "dcgm.odd_gpu":
+                # A process that holds a GPU in exclusive mode gives the same words.
+                held = {(gpu.host, gpu.index) for gpu in gpus if is_in_use(gpu)}
+                held |= {(one.host, one.index) for one in self._of("dcgm.setup")}
+                if busy := [v for v in verdicts if {(v.host, v.index), (v.host, None)} & held]:
+                    yield _diagnosis("dcgm.setup", busy)
+                verdicts = [verdict for verdict in verdicts if verdict not in busy]
             elif name == "smi.container":
                 # The host fails too, so the container is not to blame.
                 broken = {v.host for other in (*_UNREACHED, "smi.no_driver") for v in self._of(other)}

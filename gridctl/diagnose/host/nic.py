@@ -153,7 +153,8 @@ class Port(msgspec.Struct):
     def _state(self, t_s: float | None, up: bool | None) -> None:
         if up is None:
             return
-        if self.up and not up:
+        is_first_return = up and self.up is False and not self.was_up  # it was down at the first reading
+        if (self.up and not up) or is_first_return:
             self.changes.append((t_s, 1.0))
         self.up = up
         self.was_up = self.was_up or up

@@ -7,15 +7,13 @@ write its dump is the one that had stopped running.
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any
 
-import msgspec
-
-from gridagent.common.plural import plural
 from gridctl.diagnose.input.fields import field, hosts_in, objects_of, ranks_in
 from gridctl.diagnose.input.text import LISTED, all_lines, contains_any, lines_with, sought, understood
-from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks
+from gridctl.diagnose.job.dumps import absent, compare_dumps
+from gridctl.diagnose.job.torch_log import missing_ranks
 from gridctl.model.health.diagnosis import Diagnosis, InputText
+from gridctl.model.health.dumps import Dump, dump_of
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
 _CULPRIT = re.compile(
@@ -41,38 +39,27 @@ _LS_LINE = re.compile(
 )
 _ANALYSIS_WORDS = sought("ulprit rank", "issing ranks")
 _RANKS_MAX = 262_144
-#: Entries of one dump that are compared; a dump's ring holds 2000 by default.
-_ENTRIES_MAX = 20_000
-
-
-class Dump(msgspec.Struct):
-    """The contents of one rank's dump, by process group."""
-
-    enqueued: dict[str, int] = {}
-    completed: dict[str, int] = {}
-    calls: dict[tuple[str, int], tuple[str, str]] = {}  #: (group, sequence number) -> operation, sizes
-    members: dict[str, set[int]] = {}
+_LISTED_MAX = 20_000
 
 
 def flight_recorder(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
-    """Diagnose analyser output, JSON dumps and listings of dumps."""
+    """Diagnose analyser output, dumps within text, and listings of dumps."""
     for input_text in inputs:
         yield from _analysis(input_text)
-    dumps: dict[int, Dump] = {}
+    dumps: list[tuple[str, Dump]] = []
     for input_text, document in objects_of(inputs, "rank world_size worldsize"):
-        if isinstance(document.get("entries"), list) and ("pg_config" in document or "pg_status" in document):
-            rank = _rank_of(document, input_text.name, len(dumps))
+        if dump := dump_of(document):
             if len(dumps) < _RANKS_MAX:
-                dumps[rank] = _dump(document)
+                dumps.append((input_text.name, dump))
                 understood(input_text)
         elif described := list(_described(document)):
             understood(input_text)
             yield from described
     if dumps:
-        yield _compare_dumps(dumps)
+        yield from compare_dumps(dumps)
     elif listed := _listing(inputs):
         present, empty, hosts = listed
-        yield from _absent(present - empty, set(missing_ranks(present)) | empty, hosts, "listing")
+        yield from absent(present - empty, set(missing_ranks(present)) | empty, hosts, "listing")
 
 
 def _analysis(input_text: InputText) -> Iterator[Diagnosis]:
@@ -125,91 +112,6 @@ def _verdict(error: str, culprits: Sequence[int], lines: list[str]) -> Diagnosis
     return diagnosis_for_rule(rule, lines, events=[{"rank": rank, "error_type": error} for rank in culprits])
 
 
-def _rank_of(document: Mapping[str, object], name: str, default: int) -> int:
-    named = _DUMP_NAME.fullmatch(name)
-    given = field(document, "rank", "global_rank")
-    if isinstance(given, int) and not isinstance(given, bool):
-        return given
-    return int(named["rank"]) if named else default
-
-
-def _dump(document: Mapping[str, object]) -> Dump:
-    dump = Dump()
-    for attribute, part in (("pg_status", "status"), ("pg_config", "config")):
-        groups = document.get(attribute)
-        for group, values in groups.items() if isinstance(groups, dict) else ():
-            if isinstance(values, dict) and part == "status":
-                dump.enqueued[str(group)] = _int_or_unknown(field(values, "last_enqueued_collective"))
-                dump.completed[str(group)] = _int_or_unknown(field(values, "last_completed_collective"))
-            elif isinstance(values, dict):
-                dump.members[str(group)] = ranks_in(field(values, "ranks"))
-    entries = document["entries"]
-    assert isinstance(entries, list)
-    for entry in entries[-_ENTRIES_MAX:]:
-        if isinstance(entry, dict) and not entry.get("is_p2p"):
-            names = entry.get("pg_name")
-            group = str(names[0] if isinstance(names, list) and names else entry.get("pg_id", names))
-            number = _int_or_unknown(field(entry, "collective_seq_id", "seq_id"))
-            sizes = f"{entry.get('input_sizes')} {entry.get('input_dtypes')}"
-            dump.calls[group, number] = (str(entry.get("profiling_name")), sizes)
-    return dump
-
-
-def _int_or_unknown(value: object) -> int:
-    return value if isinstance(value, int) and not isinstance(value, bool) else -1
-
-
-def _compare_dumps(dumps: dict[int, Dump]) -> Diagnosis:
-    """Compare dumps: first for mismatched calls (a bug in the program), then missing, then lagging ranks."""
-    if odd := _odd_call(dumps):
-        return odd
-    expected: set[int] = set()
-    for dump in dumps.values():
-        expected |= set().union(*dump.members.values())
-    missing = sorted(expected - set(dumps)) or missing_ranks(set(dumps))
-    if missing and 2 * len(missing) <= len(expected | set(dumps)):
-        return next(iter(_absent(set(dumps), set(missing), {}, "dumps")))
-    groups = {group for dump in dumps.values() for group in dump.enqueued}
-    behind: set[int] = set()
-    for group in sorted(groups):
-        counters = {
-            rank: (dump.enqueued[group], dump.completed.get(group, -1))
-            for rank, dump in dumps.items()
-            if group in dump.enqueued
-        }
-        behind |= set(lagging_ranks(counters))
-    if 2 * len(behind) > len(dumps):
-        return diagnosis_for_rule(
-            "recorder.contradictory", [f"ranks {sorted(behind)[:16]} are each behind in a group"]
-        )
-    if behind:
-        events = [{"rank": rank} for rank in sorted(behind)]
-        return diagnosis_for_rule(
-            "recorder.rank-behind", [f"ranks {sorted(behind)[:16]} are behind the others"], events=events
-        )
-    return diagnosis_for_rule(
-        "recorder.no-suspect", [f"{plural(len(dumps), 'dump')}, no rank is behind, missing or different"]
-    )
-
-
-def _odd_call(dumps: dict[int, Dump]) -> Diagnosis | None:
-    calls: dict[tuple[str, int], dict[tuple[str, str], list[int]]] = {}
-    for rank, dump in dumps.items():
-        for at, call in dump.calls.items():
-            even = call if "all_reduce" in call[0] or "_base" in call[0] else (call[0], "")
-            calls.setdefault(at, {}).setdefault(even, []).append(rank)
-    for (group, number), kinds in sorted(calls.items()):
-        if len(kinds) > 1:
-            (name, sizes), ranks = min(kinds.items(), key=lambda item: (len(item[1]), item[1]))
-            what = (
-                f"group {group}, collective {number}: ranks {ranks[:16]} called {name} {sizes}, others differ"
-            )
-            return diagnosis_for_rule(
-                "recorder.program-mismatch", [what], events=[{"rank": rank} for rank in ranks[:1024]]
-            )
-    return None
-
-
 def _described(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     """Diagnose a description of the dumps: the expected ranks, and the files that exist."""
     culprits = ranks_in(field(document, "culprit_rank", "culprit_ranks", "missing_ranks"))
@@ -233,7 +135,7 @@ def _described(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     expected = set(range(min(int(str(size)), _RANKS_MAX))) if whole else ranks_in(size)
     if expected and present:
         hosts = _hosts(field(document, "rank_to_host", "hosts", "rank_hosts", "placement"))
-        yield from _absent(present - empty, expected - (present - empty), hosts, "dumps")
+        yield from absent(present - empty, expected - (present - empty), hosts, "dumps")
 
 
 def _rank_named(name: object) -> int | None:
@@ -258,18 +160,6 @@ def _hosts(value: object) -> dict[int, str]:
     return found
 
 
-def _absent(present: set[int], missing: set[int], hosts: dict[int, str], origin: str) -> Iterator[Diagnosis]:
-    if not missing:
-        if origin == "dumps":
-            yield diagnosis_for_rule("recorder.no-suspect", [f"all {len(present)} ranks wrote their dump"])
-        return
-    rule = "recorder.rank-missing" if 2 * len(missing) <= len(present | missing) else "recorder.many-missing"
-    where = {hosts[rank] for rank in missing if rank in hosts}
-    events: list[dict[str, Any]] = [{"rank": rank, "host": hosts.get(rank)} for rank in sorted(missing)]
-    what = f"{len(present)} ranks wrote their dump, {sorted(missing)[:16]} did not"
-    yield diagnosis_for_rule(rule, [what, *(f"on {host}" for host in sorted(where)[:4])], events=events)
-
-
 def _listing(inputs: Sequence[InputText]) -> tuple[set[int], set[int], dict[int, str]] | None:
     """Return the ranks with a listed dump and those with an empty one; None if no input lists dumps."""
     present: set[int] = set()
@@ -281,7 +171,7 @@ def _listing(inputs: Sequence[InputText]) -> tuple[set[int], set[int], dict[int,
             named = _DUMP_NAME.fullmatch(match["path"]) if match else None
             if match and named and _TRACE_NAME.search(match["path"]) and len(present) < _RANKS_MAX:
                 present.add(int(named["rank"]))
-                listed += [line] if len(listed) < _ENTRIES_MAX else []
+                listed += [line] if len(listed) < _LISTED_MAX else []
                 if match["size"] is not None and int(match["size"]) == 0:
                     empty.add(int(named["rank"]))
     if len(present) <= 3:

@@ -1,10 +1,11 @@
 """The inputs and outputs of `gridctl diagnose`."""
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
+from gridctl.model.health.dumps import Dump
 from gridctl.model.health.findings import SEVERITIES
 
 #: The longest text that is loaded whole. JSON cannot be split, so a longer document is not read.
@@ -53,6 +54,28 @@ class DamagedInput(InputText, frozen=True):
     """An input of which `text` is only a part, or nothing."""
 
     problem: str  #: what is wrong, and what to do
+
+
+class DumpInput(InputText, frozen=True):
+    """A dump of torch's flight recorder. Its `text` is empty."""
+
+    dump: Dump
+
+
+class TracedStep(NamedTuple):
+    """One rank's part of one step, in a trace of a pipeline job."""
+
+    step: int
+    rank: int
+    stage: int
+    step_s: float
+    own_s: float  #: for the rest of the step, it has waited
+
+
+class TraceInput(InputText, frozen=True):
+    """A trace of a job's steps, the earliest first. Its `text` is empty."""
+
+    steps: list[TracedStep]
 
 
 def _pieces(text: str) -> Iterator[str]:

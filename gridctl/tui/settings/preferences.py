@@ -77,6 +77,7 @@ class Preferences:
     context: str = ""  #: its name, if the controller is on another machine
     #: In a folder of `gridctl launch`: returns the connection to one of its jobs. Raises `GridctlError`.
     attach: "Callable[[str], Connection] | None" = None
+    is_bare: bool = False  #: the machine has neither a fleet nor a folder of jobs
     ended: str = ""  #: how the home's job has ended, if the console only reads its history
 
 

@@ -143,8 +143,9 @@ def test_evidence_is_one_clean_short_line() -> None:
 
 
 def test_every_rule_is_used_and_has_a_source_and_moves_a_job_only_now() -> None:
-    folder = Path(gridctl.diagnose.__file__).parent
-    code = "".join(path.read_text(encoding="utf-8") for path in sorted(folder.rglob("*.py")))
+    top = Path(gridctl.diagnose.__file__).parents[1]
+    paths = [*top.glob("diagnose/**/*.py"), top / "running/verdict.py", top / "detect/job/traces.py"]
+    code = "".join(path.read_text(encoding="utf-8") for path in paths)
     groups = "|".join(sorted({name.partition(".")[0] for name in rules()}))
     assert set(re.findall(rf'"((?:{groups})(?:\.[a-z0-9-]+)?)"', code)) >= set(rules())
     for row in rules().values():

@@ -34,6 +34,7 @@ _OF_DATA = (
 )
 _OF_LIBRARY = r"/(?:torch|gridagent|deepspeed|megatron|accelerate)/"
 _OF_PIPELINE = r"/pipelining/|/pipeline_parallel/|/runtime/pipe/|distributed_c10d.py:i?(?:send|recv)$"
+_PIPELINE_GROUP = r"^(?:PIPELINE_MODEL_PARALLEL_GROUP|mesh_(?:pp|pipeline)\w*)$"
 _WAITS = r"\.(?:wait|synchronize|item|tolist|cpu)\("
 
 
@@ -84,6 +85,7 @@ class Sampler:
         self._phase = COMPUTE
         self._waits = 0
         self._is_pipeline = False
+        self._stage = -1
         self._sampled_s = 0.0
         self._has_run_ns = 0  #: the main thread's CPU time at the last sample
         self._last_cost_s = 0.0
@@ -117,7 +119,7 @@ class Sampler:
             return None
         seconds = [sum(self._seconds), *self._seconds[1:], self._queued_s() - self._queued_before_s]
         shares = [round(recent[phase] / recent_s, 2) for phase in (DATA, WAITING)]
-        return [*(round(value, 3) for value in seconds), self._waits, *shares, self._is_pipeline]
+        return [*(round(value, 3) for value in seconds), self._waits, *shares, self._is_pipeline, self._stage]
 
     def _present_phase(self) -> int | None:
         """A thread that has not run since the last sample is where it was, and has not waited for that."""
@@ -158,7 +160,9 @@ class Sampler:
     def _note(self, code: CodeType) -> bool:
         """Return whether a function fetches data, and cache the answer."""
         name = f"{code.co_filename}:{code.co_name}"
-        self._is_pipeline = self._is_pipeline or _has(_OF_PIPELINE, name)
+        if not self._is_pipeline and _has(_OF_PIPELINE, name):
+            self._is_pipeline = True
+            self._stage = _pipeline_stage()
         self._codes.append(code)
         self._is_data[id(code)] = _has(_OF_DATA, name) and "/torch/nn/" not in name
         return self._is_data[id(code)]
@@ -190,6 +194,15 @@ def _cpu_time_ns(native_id: int) -> int:
         return time.clock_gettime_ns(~native_id << 3 | 6)
     except OSError:
         return 0
+
+
+def _pipeline_stage() -> int:
+    """Return this rank's place in the pipeline group of Megatron or of a `DeviceMesh`, or -1."""
+    with contextlib.suppress(Exception):  # these are not public parts of torch
+        for group in list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_map):
+            if _has(_PIPELINE_GROUP, group.group_desc):
+                return int(group.rank())
+    return -1
 
 
 def _has(pattern: str, text: str) -> bool:
