@@ -61,9 +61,11 @@ def what_it_starts(command: Sequence[str], environ: Mapping[str, str], *, has_ra
     for _ in range(_CHAIN_MAX):
         before, start = start, _dry_run(start, last_word=command[-1])
         if not start.command:  # it trains in its own process
-            return None if is_front_end and before.command == command else _refuse(before.command, "itself")
+            if is_front_end and before.command == command:
+                return None
+            raise _not_followed(before.command, "itself")
         if (program := os.path.basename(start.command[0])) in _NOT_FOLLOWED:
-            return _refuse(before.command, f"through {program}")
+            raise _not_followed(before.command, f"through {program}")
         if start.options or not _is_followed(start.command):
             break
     own = {name: value for name, value in start.environ.items() if name not in _OF_ONE_RANK}
@@ -83,8 +85,8 @@ def _is_followed(command: Sequence[str]) -> bool:
     return bool(launcher) and launcher[0] not in _NOT_FOLLOWED
 
 
-def _refuse(command: Sequence[str], how: str) -> None:
-    raise UsageError(
+def _not_followed(command: Sequence[str], how: str) -> UsageError:
+    return UsageError(
         f"{_name_of(command)} would run the training {how}, where gridctl cannot follow: run the line on each"
         " node, with that node's rank (DeepSpeed: --no_ssh --node_rank N), and without binding cores"
     )

@@ -76,7 +76,7 @@ class DumpReader:
         answer.configured = {
             name: self._texts.setdefault(one, one) for name, one in answer.configured.items()
         }
-        return answer  # type: ignore[no-any-return]
+        return answer
 
 
 def _serve(connection: Connection, parents_end: Connection) -> None:

@@ -9,8 +9,8 @@ from gridagent.wire import NodeStatus
 from gridagent.wire.rulings import Evidence, Ground, Wait
 from gridagent.wire.runner import Activity, Awaited, Failure, Peer, RunnerStatus, Stack
 from gridctl.detect.job import faults, repeats
-from gridctl.diagnose.job import stacks
 from gridctl.detect.job.observation import JobObservation
+from gridctl.diagnose.job import stacks
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.policy import Hangs, Policy

@@ -4,7 +4,6 @@ A rank that others wait for may itself wait in another group. So the suspects ar
 waits for, and that wait for nobody.
 """
 
-import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -39,14 +38,14 @@ def compare_dumps(named: Sequence[tuple[str, Dump]]) -> Iterator[Diagnosis]:
     is_one_job = len({rank for _, rank, _ in ranked}) == len(ranked)
     jobs: dict[str, dict[int, Dump]] = defaultdict(dict)
     for name, rank, dump in ranked:
-        jobs["" if is_one_job else os.path.dirname(name)][rank or 0] = dump
+        jobs["" if is_one_job else name.rpartition("/")[0]][rank or 0] = dump
     for dumps in jobs.values():
         yield _Job(dumps).diagnosis()
 
 
 def _rank_of(name: str, dump: Dump) -> int | None:
     """torch puts the rank only at the end of the file's name."""
-    file = os.path.basename(name)
+    file = name.rpartition("/")[2]
     named = _NAMED_RANK.search(file) or _LAST_NUMBER.search(file) or _NAMED_RANK.search(name)
     return int(named[1]) if named and dump.rank is None else dump.rank
 

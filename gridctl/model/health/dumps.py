@@ -73,9 +73,7 @@ def dump_of(document: object) -> Dump | None:
 def _dump(document: dict[str, Any]) -> Dump:
     entries = document.get("entries") or []
     progress = {
-        str(number): Progress(
-            *(int(status.get(f"last_{at}_collective", -1)) for at in ("enqueued", "completed"))
-        )
+        str(number): Progress(_counter(status, "enqueued"), _counter(status, "completed"))
         for number, status in (document.get("pg_status") or {}).items()
     }
     by_number: dict[object, list[dict[str, Any]]] = {}
@@ -93,6 +91,10 @@ def _dump(document: dict[str, Any]) -> Dump:
     rank = document.get("rank", document.get("global_rank"))
     frames = _frames(entries[-1]) if entries else []
     return Dump(rank if type(rank) is int else None, configured, progress, names, frames)
+
+
+def _counter(status: dict[str, Any], state: str) -> int:
+    return int(status.get(f"last_{state}_collective", -1))
 
 
 def _add_entries(progress: Progress, entries: Sequence[dict[str, Any]]) -> None:
