@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from gridagent.wire.runner import Stack
-from gridctl.diagnose.job.frames import is_waiting
+from gridctl.diagnose.job.frames import is_fetching, is_waiting
 from gridctl.rules.tables import DetectPolicy
 from gridctl.running import processes, py_spy, roles
 from gridctl.running.machine import read_machine
@@ -145,6 +145,10 @@ def _seen(
     has_computed = own.cpu_s.get(thread, 0.0) >= _THREAD_SHARE_MIN * own.t_s or _is_busy(own)
     only_spins = process.uses_gpu and waiting_share > 0.5  # CUDA burns a core while it waits
     is_working = has_moved or (has_computed and not only_spins) or any(_is_busy(used[one]) for one in workers)
+    is_working |= any(cpu_s and processes.runs_collectives(pid, one) for one, cpu_s in own.cpu_s.items())
+    asleep_s = processes.asleep_s(pid, thread)
+    if is_fetching(usual):  # a `DataLoader` wakes every few seconds, and so do its idle workers
+        asleep_s = max([asleep_s, *(processes.asleep_s(one, one) for one in workers if one in stacks)])
     return SeenRank(
         job=job,
         rank=rank,
@@ -155,7 +159,7 @@ def _seen(
         ],
         is_working=is_working,
         waiting_share=round(waiting_share, 2),
-        still_s=0.0 if is_working else round(max(own.t_s, processes.asleep_s(pid, thread)), 1),
+        still_s=0.0 if is_working else round(max(own.t_s, asleep_s), 1),
         uses_gpu=process.uses_gpu,
     )
 

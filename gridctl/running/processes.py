@@ -16,6 +16,8 @@ _TRAINS = re.compile("libtorch|/jaxlib/|libtensorflow")
 _IS_PYTHON = re.compile(r"/(?:lib)?python[0-9.]*t?(?:\.so[0-9.]*)?$", re.MULTILINE)
 #: torch gives such names to the threads of a process group.
 _OF_GROUP = ("pt_gloo", "gloo_", "pt_nccl")
+#: This thread sleeps unless a collective begins or ends.
+_RUNS_COLLECTIVES = "pt_gloo_runloop"
 _LOADER_WORKER = "pt_data_worker"
 _GPU_FILES = ("/dev/nvidia", "/dev/kfd")
 #: The variables of a rank and of the job's size, the most specific launcher first.
@@ -70,6 +72,8 @@ def candidates(roots: Sequence[int]) -> list[Candidate]:
         maps = _read(pid, "maps") if is_wanted and os.getpid() not in (pid, *ancestors) else ""
         if _IS_PYTHON.search(maps) and (roots or _TRAINS.search(maps)):
             found.append(_candidate(pid, ancestors, uses_gpu=any(name in maps for name in _GPU_FILES)))
+    if roots and not found:
+        raise UsageError(f"process {roots[0]} is no Python, and has none below it: name the job's launcher")
     return found
 
 
@@ -109,6 +113,11 @@ def use_of(pid: int) -> Use:
             cpu_s[thread] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
     moved_bytes = sum(map(int, re.findall(r"^[rw]char: ([0-9]+)", _read(pid, "io"), re.MULTILINE)))
     return Use(cpu_s, moved_bytes, time.monotonic())
+
+
+def runs_collectives(pid: int, thread: int) -> bool:
+    """Return whether a thread is one of gloo's that only work for collectives."""
+    return _read(pid, f"task/{thread}/comm").startswith(_RUNS_COLLECTIVES)
 
 
 def state_of(pid: int) -> str:

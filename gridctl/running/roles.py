@@ -27,6 +27,8 @@ def ranks_among(found: Sequence[Candidate], stacks: Stacks) -> list[Candidate]:
         and inside.isdisjoint(one.ancestors)
         if not _is_helper(stacks.get(one.pid)) and not 0 < one.world_size <= one.rank
     ]
+    taken = {(one.meeting, one.rank) for one in members if one.meeting}
+    others = [one for one in others if (one.meeting, one.rank) not in taken]  # those wait to replace a rank
     # A process that waits for others which run the script is their driver, unless it has a loader of its own.
     drivers = {one.ancestors[0] for one in others if one.ancestors and _is_started(one, stacks)}
     drivers -= workers_parents

@@ -24,7 +24,7 @@ STUCK_S = 60.0
 #: The others wait for a slow rank for this much more of the time than it waits for them.
 _SLOW_SHARE = 0.45
 _STOPPED = ("T", "t")
-_ON_ALL_NODES = "run this on all nodes, and pipe the outputs into `gridctl diagnose`"
+_ON_ALL_NODES = "run this without --pid on all nodes, and pipe the outputs into `gridctl diagnose`"
 
 
 class _Rank(NamedTuple):
@@ -48,9 +48,7 @@ def judge_looks(looks: Sequence[Look]) -> Iterator[Diagnosis]:
             unread[why].append(look.host)
     yield from map(_judge, jobs.values())
     if idle := {look.host for look in looks if not look.ranks}:
-        yield diagnosis_for_rule(
-            "running.nothing", [f"No training process of yours runs on {join_names(idle)}"]
-        )
+        yield diagnosis_for_rule("running.nothing", [f"No training process was found on {join_names(idle)}"])
     for why, hosts in unread.items():
         yield diagnosis_for_rule(
             "running.unread", [f"Not everything could be read on {join_names(hosts)}", why]
@@ -113,9 +111,13 @@ def _judge_standstill(ranks: Sequence[_Rank], groups: Sequence[Group]) -> Diagno
     is_whole = len(ranks) == ranks[0].seen.world_size > 1
     all_wait = all(one.waits for one in ranks)
     is_deadlock = all_wait and is_whole and not any(one.seen.uses_gpu for one in ranks)
-    if is_deadlock or still_s >= STUCK_S or (has_stacks and all_wait and stacks.count_places(groups) > 1):
+    if has_stacks and all_wait and stacks.count_places(groups) > 1:
+        places = join_names({short(last_own(one.taken.stacks[0].frames)) for one in ranks})
+        answer = f"Stuck: the ranks wait in different collectives, at {places}"
+        return _diagnosis("running.stuck", answer, groups, [], lasted, *_unseen(ranks))
+    if is_deadlock or still_s >= STUCK_S:
         return _diagnosis("running.stuck", f"Stuck: {where}", groups, [], lasted, *_unseen(ranks))
-    return _diagnosis("running.unclear", f"Standing still: {where}", groups, [], lasted, *_unseen(ranks))
+    return _diagnosis("running.still", f"Standing still: {where}", groups, [], lasted, *_unseen(ranks))
 
 
 def _unseen(ranks: Sequence[_Rank]) -> list[str]:

@@ -1,6 +1,7 @@
 """Read what `py-spy dump` prints for a job's processes, and name the one that is not where the others are."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -9,7 +10,7 @@ from gridctl.diagnose.input.fields import objects_of
 from gridctl.diagnose.input.pieces import Line
 from gridctl.diagnose.input.text import blocks, sought, understood
 from gridctl.diagnose.job import stacks
-from gridctl.diagnose.job.frames import frame_text, own_frames, training_thread
+from gridctl.diagnose.job.frames import frame_text, is_fetching, own_frames, training_thread
 from gridctl.model.health.diagnosis import Diagnosis, InputText
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
@@ -81,9 +82,13 @@ def _ranks(processes: Sequence[_Process]) -> list[stacks.Taken]:
     ranks = [one for one in others if _may_train(one.frames)] or others or workers
     numbers = [one.rank for one in ranks]
     are_local = len(set(numbers)) < len(numbers) and len({one.host for one in ranks}) == 1
+    readers = [one for one in ranks if is_fetching(one.frames)]
+    counts = Counter(one.host for one in readers)
+    # Without its parent's id, a worker counts for the only rank of its host that waits for data.
+    sole_readers = {one.host: one.pid for one in readers if counts[one.host] == 1}
     by_parent: dict[tuple[str, int], list[Stack]] = {}
     for one in workers:
-        parent = one.parent or -one.rank - 1
+        parent = one.parent or -one.rank - 1 or sole_readers.get(one.host, 0)
         by_parent.setdefault((one.host, parent), []).append(Stack(one.pid, one.frames))
     return [
         stacks.Taken(

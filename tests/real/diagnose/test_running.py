@@ -140,8 +140,10 @@ def test_healthy_jobs_are_not_called_stuck_and_a_slow_rank_is_named(job):
     assert answer.startswith("Slow: rank 0 on ")
     job.take_up("slow")
     job.is_found("running.slow", "slow")
+    job.take_up("uploads")
+    job.is_found("running.slow", "uploads")
     job.take_up("long steps")
-    assert job.answer()[0] == "running.unclear"
+    assert job.answer()[0] == "running.still"
 
 
 @pytest.mark.parametrize("rank", [1, *in_full(0)])

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, Dataset
 
-TROUBLES = ["", "slow", "evaluation", "long steps", "lock", "sleep", "loader", "mismatch"]
+TROUBLES = ["", "slow", "uploads", "evaluation", "long steps", "lock", "sleep", "loader", "mismatch"]
 RANK = int(os.environ["RANK"])
 
 
@@ -63,6 +63,8 @@ def hang(trouble):
             time.sleep(1)  # sleep
     elif trouble == "slow":
         time.sleep(0.3)  # slow
+    elif trouble == "uploads":
+        time.sleep(2.5)  # uploads
     elif trouble == "mismatch":
         dist.broadcast(torch.zeros(3), 0)  # mismatch
 

@@ -45,8 +45,9 @@ def printed(pid, frames, command="python train.py", more=""):
     return "\n".join([*lines, f'Thread {pid + 50} (idle): "Thread-1"', "    wait (threading.py:324)", ""])
 
 
-def test_stacks_name_the_worker_for_which_a_rank_waits_and_leave_the_launcher_out():
-    text = printed(9, LAUNCHES) + printed(20, READS, more="Parent Process 12: python train.py")
+@pytest.mark.parametrize("parent", ["Parent Process 12: python train.py", ""])
+def test_stacks_name_the_worker_for_which_a_rank_waits_and_leave_the_launcher_out(parent):
+    text = printed(9, LAUNCHES) + printed(20, READS, more=parent)
     text += "".join(printed(10 + at, LOADS if at == 2 else REDUCES) for at in range(4))
     (found,) = diagnose([InputText("-", text)])
     assert (found.events, found.why.evidence[0]) == (
