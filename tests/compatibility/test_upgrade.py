@@ -27,6 +27,10 @@ class UpgradedFleet(NightFleet):
         self.revive_controller()
         self.until(self._has_heard_all, "the new agents")
 
+    def has_snapshots(self) -> bool:
+        costs = [rank.protection.costs for rank in self.job().ranks]
+        return bool(costs) and all(one and one.copy_s for one in costs)
+
     def _has_heard_all(self) -> bool:
         nodes = self.client.view("nodes", Node)
         return all(node.reachable and node.status and node.status.complete for node in nodes)
@@ -46,6 +50,8 @@ def test_the_job_trains_on_and_its_ranks_are_still_recovered(script, is_live, tm
         assert [fleet.pid_of(rank) for rank in range(3)] == pids
         assert fetch_digest(fleet.client).faults == []
 
+        if is_live:  # the new controller has yet to turn its snapshots on
+            fleet.until(fleet.has_snapshots, "a snapshot of each rank", faults.RECOVERY_S)
         faults.suffer(fleet, "crash", Random(1))
         fleet.until(lambda: fetch_digest(fleet.client).faults[0].outcome == "recovered", "the recovery")
         (fault,) = fetch_digest(fleet.client).faults

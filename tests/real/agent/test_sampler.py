@@ -86,3 +86,21 @@ print("followed")
 def test_samples_of_a_sleeping_thread_count_for_its_phase_and_cost_it_nothing() -> None:
     done = subprocess.run([sys.executable, "-c", WAITING_SCRIPT], capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stdout, done.stderr) == (0, "followed\n", "")
+
+
+STAGE_SCRIPT = """\
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.testing._internal.distributed.fake_pg import FakeStore
+from gridagent.inject.monitor.phases import _pipeline_stage
+
+dist.init_process_group("fake", store=FakeStore(), rank=5, world_size=8)
+print(_pipeline_stage())
+init_device_mesh("cpu", (4, 2), mesh_dim_names=("pp", "dp"))
+print(_pipeline_stage())
+"""
+
+
+def test_a_rank_finds_its_pipeline_stage_in_torchs_groups() -> None:
+    done = subprocess.run([sys.executable, "-c", STAGE_SCRIPT], capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["-1", "2"], done.stderr

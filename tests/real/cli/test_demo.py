@@ -262,7 +262,7 @@ def test_your_own_script_is_bit_identical(folder: Path) -> None:
         pytest.param(
             (DOCS / "examples/train_lightning.py").read_text(), True, "bit-identical", id="lightning"
         ),
-        pytest.param(PLAIN, None, "own-loop.md", id="plain"),
+        pytest.param(PLAIN, None, "plain-loop.md", id="plain"),
         pytest.param(SHORTEST.replace("1000", "12"), None, "ended after 12", id="short"),
         pytest.param(SHORTEST.replace("torch.manual_seed", "str"), None, "not deterministic", id="unseeded"),
         pytest.param("import nosuchthing", None, "No module named 'nosuchthing'", id="crash"),

@@ -19,6 +19,7 @@ from support.services import nvml_stub
 library, stub = nvml_stub.library, nvml_stub.stub
 JOBS = Path(next(iter(support.jobs.__path__)))
 TROUBLED, DRIVEN = JOBS / "troubled_job.py", JOBS / "driven_workers.py"
+LOOKS_MAX = 8
 
 
 def line_of(script, mark):
@@ -28,9 +29,9 @@ def line_of(script, mark):
     return f"{script.name}:{number} "
 
 
-def diagnose(folder, *words, given=None, before=()):
+def diagnose(folder, *words, given=None):
     done = subprocess.run(
-        [*before, sys.executable, "-m", "gridctl", "diagnose", *words],
+        [sys.executable, "-m", "gridctl", "diagnose", *words],
         input=given,
         env={**os.environ, "GRIDCTL_HOME": str(folder / "home")},
         capture_output=True,
@@ -39,6 +40,15 @@ def diagnose(folder, *words, given=None, before=()):
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
+
+
+def whole_look(folder, *words):
+    """A look has a deadline, which py-spy may miss on a loaded machine. It then says so, and is repeated."""
+    for _ in range(LOOKS_MAX):
+        found = json.loads(diagnose(folder, *words, "-o", "json"))
+        if not any(one["why"]["rule"] == "running.unread" for one in found):
+            break
+    return [one for one in found if one["why"]["rule"].startswith("running.") and one["fault"] != "monitor"]
 
 
 @contextlib.contextmanager
@@ -76,8 +86,7 @@ class Job:
 
     def answer(self):
         """Return the rule, the answer, and the ranks that it names."""
-        found = json.loads(diagnose(self.folder, f"--pid={self.launcher.pid}", "-o", "json"))
-        (one,) = (one for one in found if one["why"]["rule"] != "running.unread" and not one["xid"])
+        (one,) = whole_look(self.folder, f"--pid={self.launcher.pid}")
         assert not one["preempt_job"]
         return one["why"]["rule"], one["why"]["evidence"][0], [event["rank"] for event in one["events"]]
 
@@ -124,7 +133,8 @@ def test_five_hangs_are_located_and_the_job_goes_on_after_each_look(job):
 
     job.take_up("mismatch")
     job.is_found("running.odd-one", "mismatch")
-    text = diagnose(job.folder, f"--pid={job.launcher.pid}")
+    texts = (diagnose(job.folder, f"--pid={job.launcher.pid}") for _ in range(LOOKS_MAX))
+    text = next(text for text in texts if "Not everything" not in text)
     assert text.startswith("Stuck: rank 2 on ")
     labelled = "".join(f"0: {line}\n" for line in text.splitlines())
     again = diagnose(job.folder, given=labelled)
@@ -150,7 +160,7 @@ def test_healthy_jobs_are_not_called_stuck_and_a_slow_rank_is_named(job):
 def test_the_workers_of_a_driver_are_found_without_a_pid(tmp_path, rank):
     with started(tmp_path, DRIVEN, str(rank)):
         wait_for("all workers", lambda: len(list(tmp_path.glob("joined *"))) == 3)
-        found = json.loads(diagnose(tmp_path, "--running", "-o", "json"))
+        found = whole_look(tmp_path, "--running")
     (ours,) = (one for one in found if DRIVEN.name in one["why"]["evidence"][0])
     assert ours["why"]["evidence"][0].startswith(f"Stuck: rank {rank} on ")
     assert line_of(DRIVEN, "driven") in ours["why"]["evidence"][0]
@@ -162,6 +172,6 @@ def test_the_gpus_are_read_and_a_hung_driver_holds_nothing_up(tmp_path, stub, te
     stub.set("0/field230", 2)
     stub.set("1/temp", temp)
     with started(tmp_path, "-c", "import time; time.sleep(600)") as idle:
-        text = " ".join(diagnose(tmp_path, f"--pid={idle.pid}").split())
+        texts = (" ".join(diagnose(tmp_path, f"--pid={idle.pid}").split()) for _ in range(LOOKS_MAX))
+        text = next(text for text in texts if "reboot the node" in text)  # NVML's reader has a deadline too
     assert said in text
-    assert "reboot the node" in text

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import traceable  # noqa: F401
 
 
 def train(rank):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import traceable  # noqa: F401
 from torch.utils.data import DataLoader, Dataset
 
 TROUBLES = ["", "slow", "uploads", "evaluation", "long steps", "lock", "sleep", "loader", "mismatch"]

@@ -42,6 +42,8 @@ _CHANCES |= dict.fromkeys((*_STATE, "stream"), 0.3) | {"augments_unseeded": 0.1}
 #: Options that add seconds to each start, of which a job with faults has many, and one with which its nodes
 #: would write the same files.
 _NOT_WITH_FAULTS = ("torch_compile", "dataloader_multiprocessing_context", "save_on_each_node")
+#: With faults, the loops of lower seeds have a `Session`, and the others are saved as they are.
+_WATCHED_FROM_SEED = 3000
 _DATA_FILES = 9
 _LINES_PER_FILE = 17
 #: gridctl begins its snapshots and checkpoints within this time.
@@ -95,9 +97,9 @@ class Job:
 
 
 def kind_of(seed: int, *, has_faults: bool = False) -> str:
-    """A loop without a `Session` has only the level `restart`, at which no recovery is exact."""
+    """Return one of `KINDS`."""
     kind = Dice(str(seed)).weighted("kind", {"trainer": 8, "lightning": 7, "loop": 2, "session": 3})
-    return "session" if has_faults and kind == "loop" else kind
+    return "session" if has_faults and kind == "loop" and seed < _WATCHED_FROM_SEED else kind
 
 
 def level_of(seed: int) -> str:
