@@ -16,6 +16,7 @@ from gridctl.rules.tables import DetectPolicy
 from gridctl.running.seen import SeenGpu
 
 _LOG_CHARS_MAX = 2 << 20
+_EXIT_S = 2.0
 _GPU_VALUES = ("util_pct", "mem_used_mib", "temp_c", "power_w")
 
 
@@ -55,6 +56,13 @@ def _kernel_log(limit_s: float) -> str | None:
 async def _read_gpus(limit_s: float) -> tuple[dict[int, dict[str, Any]], str]:
     """Return each GPU's values, and why some are missing. A machine without a driver has none."""
     source = Nvml(events=False)
+    try:
+        return await _first_values(source, limit_s)
+    finally:
+        await source.await_children(_EXIT_S)
+
+
+async def _first_values(source: Nvml, limit_s: float) -> tuple[dict[int, dict[str, Any]], str]:
     values: dict[int, dict[str, Any]] = {}
     readings: Any = aiter(source)
     with contextlib.suppress(TimeoutError):

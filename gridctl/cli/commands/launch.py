@@ -18,22 +18,32 @@ class OwnParsing(TyperCommand):
     """Reads the line as torchrun does, and leaves it in `context.meta["line"]`."""
 
     def parse_args(self, context: Any, args: list[str]) -> list[str]:
-        from gridctl.launch import other_launchers, torchrun_line
+        from gridctl.launch import torchrun_line
 
-        own = {name: not getattr(one, "is_flag", True) for one in self.params for name in one.opts}
-        line = torchrun_line.read(args, own, os.environ)
+        line = torchrun_line.read(args, self._own_options(), os.environ)
         context.meta["launch_words"] = list(args)
         context.meta["line"] = line
+        context.meta["extras"] = line.extras
+        return super().parse_args(context, [*line.options, "--", *line.command])
+
+    def invoke(self, context: Any) -> Any:
+        """Put what another launcher would start in place of its line. That runs it, so parsing must not."""
+        from gridctl.launch import other_launchers, torchrun_line
+
+        line = context.meta["line"]
         has_ranks = any(word.startswith("--nproc-per-node") for word in line.options)
         if start := other_launchers.what_it_starts(line.command, os.environ, has_ranks=has_ranks):
             os.environ.update(start.environ)
+            theirs = torchrun_line.read(start.options, self._own_options(), {})
             context.meta["settings"] = start.settings
-            theirs = torchrun_line.read(start.options, own, {})
-            line = torchrun_line.Line(
-                [*theirs.options, *line.options], theirs.extras | line.extras, start.command
-            )
-        context.meta["extras"] = line.extras
-        return super().parse_args(context, [*line.options, "--", *line.command])
+            context.meta["extras"] = theirs.extras | line.extras
+            context.params.clear()
+            super().parse_args(context, [*theirs.options, *line.options, "--", *start.command])
+        return super().invoke(context)
+
+    def _own_options(self) -> dict[str, bool]:
+        """Return whether each option takes a value."""
+        return {name: not getattr(one, "is_flag", True) for one in self.params for name in one.opts}
 
 
 def _torchrun(name: str, text: str, metavar: str | None = None, **more: Any) -> Any:

@@ -34,7 +34,10 @@ def project(tmp_path, monkeypatch) -> Path:
 )
 def test_every_way_to_start_a_script_runs_one_rank(project, start):
     program = program_for([*start.split(), "train.py", "--config", "other.py"])
-    assert program == Program(["python", "train.py", "--config", "other.py"], str(project), auto=True)
+    watched = {"GRIDAGENT_WATCHES_LOOP": "1"}  # it has neither a trainer nor a Session
+    assert program == Program(
+        ["python", "train.py", "--config", "other.py"], str(project), watched, auto=True
+    )
 
 
 @pytest.mark.parametrize(
@@ -78,7 +81,7 @@ def test_each_trial_gets_the_folder_as_it_was(project, tmp_path, monkeypatch):
         ({"swap": {}, "repeat": {"identity": "no"}}, None, "not deterministic"),
         ({"kill": {"state": "skipped", "text": NO_ATTEMPTS}}, None, "own-loop.md"),
         ({"kill": {"state": "failed", "text": "rank 0 ended\nKeyError"}}, None, "KeyError"),
-        ({"baseline": {"state": "failed", "text": f"rank 0 ended\n{NO_STEP}"}}, None, "import Session"),
+        ({"baseline": {"state": "failed", "text": f"rank 0 ended\n{NO_STEP}"}}, None, "plain-loop.md"),
     ],
 )
 def test_the_answer(changes, identical, text):

@@ -158,6 +158,12 @@ class Gpus:
         """How many GPUs the library listed at its last start."""
         return len(self._by_index)
 
+    async def await_children(self, limit_s: float) -> None:
+        """After the iteration, wait until the killed children are gone. A hung one may never be."""
+        until_s = _now_s() + limit_s
+        while self._children.reap() and _now_s() < until_s:
+            await asyncio.sleep(_RELEASE_POLL_S)
+
     def identities(self) -> dict[int, Identity]:
         """Return the identity of each GPU that was ever read, by its number."""
         return {gpu.number: gpu.identity for gpu in self._known.values()}
