@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gridagent.common.plural import plural
 from gridagent.inject.framework_saves.saves import can_resume, newest_save_unix_s
 from gridagent.inject.levels.stack import visible_gpu
-from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, LOOP, RESTART
+from gridagent.wire.levels import CHECKPOINT, LEVELS, LIVE, LOOP, RESTART, Lowering
 from gridctl.common.job_folder import JOBS, LEADER_SILENT_S, STALE_S, Ending, JobFolder
 from gridctl.common.job_progress import Line
 from gridctl.errors import ConfigError, GridctlError, UsageError
@@ -378,6 +378,14 @@ def _master_address(launch: Launch, chosen: Sequence[Applicant]) -> tuple[str, s
     return given if given == name else reached, reached if is_wrong else ""
 
 
+def _lowering_of(job: JobFolder, *, accepts_changes: bool) -> Lowering | None:
+    lowering = levels.kept_lowering(job)
+    if lowering and lowering.is_refusal and accepts_changes:  # the script may have been mended
+        job.lowering_file.unlink(missing_ok=True)
+        return None
+    return lowering
+
+
 def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *, is_continued: bool) -> Start:
     """Return the start with the highest level that its ranks may have. Raises `OSError`."""
     job.saves.mkdir(mode=0o700, exist_ok=True)
@@ -385,16 +393,12 @@ def _with_level(start: Start, launch: Launch, job: JobFolder, table: Protect, *,
     never_moves = levels.why_never_moves(
         nodes=launch.place.total, ranks=launch.ranks_per_node, has_gpus=has_gpus
     )
-    lowering = levels.kept_lowering(job)
-    if lowering and lowering.is_refusal and launch.wish.continues:  # the script may have been mended
-        job.lowering_file.unlink(missing_ok=True)
-        lowering = None
     facts = levels.Facts(
         asked=launch.protect or table.level,
         asked_by="--protect" if launch.protect else "policy.toml",
         framework=launch.script.framework or (LOOP if start.watches_loop else ""),
         why_never_moves="" if start.in_site_fleet or start.bucket else never_moves,
-        lowering=lowering,
+        lowering=_lowering_of(job, accepts_changes=bool(launch.wish.continues)),
         has_saves=_continues_from_save(job),
     )
     level, why = levels.allowed_level(facts)

@@ -137,10 +137,7 @@ def _seen(
     pid, own = process.pid, used[process.pid]
     seen = samples.stacks if samples else Counter({stacks[pid]: 1} if pid in stacks else {})
     thread = samples.thread_id if samples and samples.thread_id in own.cpu_s else pid
-    waits_at = functools.cache(functools.partial(_waits_at, pid))
-    waits = {frames: is_waiting(frames) or bool(frames and waits_at(frames[0])) for frames in seen}
-    waiting_share = sum(count for frames, count in seen.items() if waits[frames]) / max(1, seen.total())
-    usual = next((one for one, _ in seen.most_common() if waits[one] == (waiting_share > 0.5)), ())
+    usual, waiting_share = _usual_place(pid, seen)
     has_moved = seen.total() - max(seen.values(), default=0) >= _MOVED_SAMPLES_MIN
     has_computed = own.cpu_s.get(thread, 0.0) >= _THREAD_SHARE_MIN * own.t_s or _is_busy(own)
     only_spins = process.uses_gpu and waiting_share > 0.5  # CUDA burns a core while it waits
@@ -162,6 +159,14 @@ def _seen(
         still_s=0.0 if is_working else round(max(own.t_s, asleep_s), 1),
         uses_gpu=process.uses_gpu,
     )
+
+
+def _usual_place(pid: int, seen: Counter[Frames]) -> tuple[Frames, float]:
+    """Return where a process mostly waits, or else mostly works, and the share of its waiting samples."""
+    waits_at = functools.cache(functools.partial(_waits_at, pid))
+    waits = {frames: is_waiting(frames) or bool(frames and waits_at(frames[0])) for frames in seen}
+    share = sum(count for frames, count in seen.items() if waits[frames]) / max(1, seen.total())
+    return next((one for one, _ in seen.most_common() if waits[one] == (share > 0.5)), ()), share
 
 
 def _waits_at(pid: int, frame: str) -> bool:

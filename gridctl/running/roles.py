@@ -15,26 +15,31 @@ _OF_HELPER = re.compile(r"/torch/(?:distributed/launcher/|utils/data/_utils/work
 
 def ranks_among(found: Sequence[Candidate], stacks: Stacks) -> list[Candidate]:
     """Return the members of process groups, and of each other tree the outermost leaves that run a script."""
+    found = [one for one in found if not 0 < one.world_size <= one.rank]  # those are spares
     members = [one for one in found if one.is_in_group and not one.is_loader_worker]
-    members = [one for one in members if not 0 < one.world_size <= one.rank]  # those are spares
     inside = {one.pid for one in members}
     above = {pid for one in members for pid in one.ancestors}
-    workers_parents = {one.ancestors[0] for one in found if one.is_loader_worker and one.ancestors}
     others = [
         one
         for one in found
         if not (one.is_in_group or one.is_loader_worker or one.pid in above)
         and inside.isdisjoint(one.ancestors)
-        if not _is_helper(stacks.get(one.pid)) and not 0 < one.world_size <= one.rank
+        if not _is_helper(stacks.get(one.pid))
     ]
     taken = {(one.meeting, one.rank) for one in members if one.meeting}
     others = [one for one in others if (one.meeting, one.rank) not in taken]  # those wait to replace a rank
-    # A process that waits for others which run the script is their driver, unless it has a loader of its own.
+    return [*members, *_trainers_among(others, found, stacks)]
+
+
+def _trainers_among(
+    others: Sequence[Candidate], found: Sequence[Candidate], stacks: Stacks
+) -> list[Candidate]:
+    """A process whose children run the script is their driver, unless it has a loader of its own."""
     drivers = {one.ancestors[0] for one in others if one.ancestors and _is_started(one, stacks)}
-    drivers -= workers_parents
+    drivers -= {one.ancestors[0] for one in found if one.is_loader_worker and one.ancestors}
     others = [one for one in others if one.pid not in drivers]
     pids = {one.pid for one in others}
-    return [*members, *(one for one in others if pids.isdisjoint(one.ancestors))]
+    return [one for one in others if pids.isdisjoint(one.ancestors)]
 
 
 def _is_helper(frames: Sequence[str] | None) -> bool:

@@ -58,17 +58,11 @@ class Tools:
             if diagnosis.preempt_job
             for event in diagnosis.events or [{}]
         }
+        self._excuse_held_gpus(gpus)
         for name in self._verdicts:
             verdicts = self._of(name) if name and name not in _ALL_CLEAR else []
             if name in _UNREACHED:
                 verdicts = [v for v in verdicts if not (v.pci and {(v.host, v.pci), ("", v.pci)} & decisive)]
-            elif name == "dcgm.odd_gpu":
-                # A process that holds a GPU in exclusive mode gives the same words.
-                held = {(gpu.host, gpu.index) for gpu in gpus if is_in_use(gpu)}
-                held |= {(one.host, one.index) for one in self._of("dcgm.setup")}
-                if busy := [v for v in verdicts if {(v.host, v.index), (v.host, None)} & held]:
-                    yield _diagnosis("dcgm.setup", busy)
-                verdicts = [verdict for verdict in verdicts if verdict not in busy]
             elif name == "smi.container":
                 # The host fails too, so the container is not to blame.
                 broken = {v.host for other in (*_UNREACHED, "smi.no_driver") for v in self._of(other)}
@@ -77,6 +71,14 @@ class Tools:
                 yield _diagnosis(name, verdicts)
         if not explained and not decisive:
             yield from self._missing(gpus)
+
+    def _excuse_held_gpus(self, gpus: Sequence[Gpu]) -> None:
+        """A process that holds a GPU in exclusive mode makes it fail with the same words."""
+        held = {(gpu.host, gpu.index) for gpu in gpus if is_in_use(gpu)}
+        held |= {(one.host, one.index) for one in self._of("dcgm.setup")}
+        for one in self._verdicts.pop("dcgm.odd_gpu", {}).values():
+            is_held = not held.isdisjoint([(one.host, one.index), (one.host, None)])
+            self.take(msgspec.structs.replace(one, rule="dcgm.setup") if is_held else one)
 
     def _missing(self, gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
         listed = [gpu for gpu in gpus if "listed" in gpu.last]
