@@ -22,7 +22,7 @@ from gridagent.train.checkpoint.from_slots import LoadedSlots
 from gridagent.train.common.costs import CostMeter
 from gridagent.train.rank.inventory import FINGERPRINT, VARIABLES, RankState, StateError, digests
 from gridagent.train.rank.written_files import WrittenFiles
-from gridagent.train.slots import slot_format, slot_ring, taking, unchanged
+from gridagent.train.slots import slot_format, slot_ring, taking
 from gridagent.train.slots.overlap import Overlap
 from gridagent.train.slots.taking import Slots
 from gridagent.train.transport import partial
@@ -201,7 +201,7 @@ def test_whatever_a_script_changes_no_offered_slot_is_wrong(make_rank, seed):
 
 @pytest.mark.parametrize("where", ["frozen", "array"])
 def test_a_single_hidden_value_clears_the_slots_when_a_step_is_aborted(make_rank, monkeypatch, where):
-    monkeypatch.setattr(unchanged, "_WHOLE_BYTES_MAX", 0)  # as if they were large
+    monkeypatch.setattr("gridagent.train.rank.peek._WHOLE_BYTES_MAX", 0)  # as if they were large
     rank = make_rank()
     rank.step()
     rank.slots.step_aborted()

@@ -10,11 +10,5 @@ def instances(module: str, name: str) -> list[Any]:
     kind = getattr(sys.modules.get(module), name, None)
     if kind is None:
         return []
-    is_frozen = gc.get_freeze_count() > 0  # `gc.freeze` hides objects
-    if is_frozen:
-        gc.unfreeze()
-    objects = gc.get_objects()
-    if is_frozen:
-        gc.freeze()
     # Not isinstance: that would run the code of proxies and lazy modules.
-    return [found for found in objects if type.__subclasscheck__(kind, type(found))]
+    return [found for found in gc.get_objects() if type.__subclasscheck__(kind, type(found))]

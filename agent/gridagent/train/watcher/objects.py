@@ -1,5 +1,6 @@
 """Find the models that a script's optimizers train. The walk of `variables/` saves all other state."""
 
+import gc
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any
@@ -37,6 +38,7 @@ def find_objects(stepped: Sequence[Optimizer]) -> dict[str, Any]:
 
 def _models_with(trained: list[int]) -> list[nn.Module]:
     """Return for each of these parameters the largest module that has it, without wrappers such as DDP's."""
+    gc.unfreeze()  # a script's `gc.freeze` hides its models. Freezing again would hide all newer objects too.
     modules = [one for one in instances("torch.nn", "Module") if "_modules" in vars(one)]
     children = {id(child) for one in modules for child in vars(one)["_modules"].values()}
     roots = [_unwrapped(one) for one in modules if id(one) not in children]
