@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from gridctl.diagnose.job.frames import training_thread
+from gridctl.diagnose.job.py_spy import RANK_VARIABLES
 
 _RATE_PER_S = 40
-_RANK_VARIABLES = ("rank", "global_rank", "world_rank")
 _THREAD = re.compile(r'Thread (\w+)(?: "(.*)")?')
 _FORBIDDEN = (
     "this user may not read the stacks: run `sudo sysctl kernel.yama.ptrace_scope=0`, or run gridctl with"
@@ -48,7 +48,7 @@ def stack_of(pid: int, until_s: float) -> Frames:
 def rank_of(pid: int, until_s: float) -> int:
     """Return the number in the outermost variable that is named like a rank, or -1."""
     frames = (frame for thread in _dump(pid, until_s, "--locals") for frame in reversed(thread["frames"]))
-    values = (one["repr"] for f in frames for one in f["locals"] or () if one["name"] in _RANK_VARIABLES)
+    values = (one["repr"] for f in frames for one in f["locals"] or () if one["name"] in RANK_VARIABLES)
     return next((int(value) for value in values if re.fullmatch("[0-9]{1,7}", value or "")), -1)
 
 

@@ -12,13 +12,13 @@ from typing import Any
 from gridagent.common.plural import plural
 from gridctl.common.odd_ones import odd_ones
 from gridctl.diagnose.job.frames import frame_text, last_own, short
+from gridctl.diagnose.job.py_spy import RANK_IN_NAME
 from gridctl.diagnose.job.stacks import join_numbers
 from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks
 from gridctl.model.health.diagnosis import Diagnosis
 from gridctl.model.health.dumps import Call, Dump, Progress
 from gridctl.rules.diagnosis import diagnosis_for_rule
 
-_NAMED_RANK = re.compile(r"rank[_.=-]?([0-9]{1,7})(?![0-9])", re.IGNORECASE)
 _LAST_NUMBER = re.compile(r"(?<![0-9])([0-9]{1,7})(?:\.[A-Za-z]\w{0,11}){0,3}$")
 _NUMBER = re.compile("[0-9]{1,7}")
 _GROUPS_SHOWN = 2
@@ -46,7 +46,7 @@ def compare_dumps(named: Sequence[tuple[str, Dump]]) -> Iterator[Diagnosis]:
 def _rank_of(name: str, dump: Dump) -> int | None:
     """torch puts the rank only at the end of the file's name."""
     file = name.rpartition("/")[2]
-    named = _NAMED_RANK.search(file) or _LAST_NUMBER.search(file) or _NAMED_RANK.search(name)
+    named = RANK_IN_NAME.search(file) or _LAST_NUMBER.search(file) or RANK_IN_NAME.search(name)
     return int(named[1]) if named and dump.rank is None else dump.rank
 
 

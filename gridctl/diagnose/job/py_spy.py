@@ -25,8 +25,8 @@ _FRAME = re.compile(r"\s*(?P<function>\S.{0,300}?) \((?P<file>[^()]{1,500}?)(?::
 #: What --locals adds below a frame.
 _VARIABLE = re.compile(r"\s{6,}(?:Arguments:|Locals:|(?P<name>\w+): (?P<value>.*))")
 _RANK_OPTION = re.compile(r"--(?:local[_-])?rank[= ]([0-9]{1,7})\b")
-_RANK_IN_NAME = re.compile(r"rank[_.=-]?([0-9]{1,7})(?![0-9])", re.IGNORECASE)
-_RANK_VARIABLES = ("rank", "global_rank", "world_rank")
+RANK_IN_NAME = re.compile(r"rank[_.=-]?([0-9]{1,7})(?![0-9])", re.IGNORECASE)
+RANK_VARIABLES = ("rank", "global_rank", "world_rank")
 _OF_WORKER = re.compile(r"/torch/utils/data/_utils/worker\.py")
 _OF_LAUNCHER = re.compile(
     r"/torch/(?:distributed/launcher/|multiprocessing/spawn\.py:\S+ in (?:\w+\.)?join$)"
@@ -130,7 +130,7 @@ class _Reader:
     def __init__(self, file: str) -> None:
         self.processes: list[_Process] = []
         self.lines: list[Line] = []  #: those that are py-spy's
-        self._named_rank = int(named[1]) if (named := _RANK_IN_NAME.search(file)) else -1
+        self._named_rank = int(named[1]) if (named := RANK_IN_NAME.search(file)) else -1
         self._frames: list[str] | None = None
 
     def feed(self, line: Line) -> None:
@@ -148,7 +148,7 @@ class _Reader:
             if frame["line"] and frame["file"].endswith((".py", ">")):  # --native adds others
                 self._frames.append(frame_text(frame["file"], frame["line"], frame["function"]))
         elif self._frames is not None and (variable := _VARIABLE.fullmatch(line)):
-            is_rank = variable["name"] in _RANK_VARIABLES and re.fullmatch("[0-9]{1,7}", variable["value"])
+            is_rank = variable["name"] in RANK_VARIABLES and re.fullmatch("[0-9]{1,7}", variable["value"])
             if is_rank and self.processes[-1].rank < 0:
                 self.processes[-1].rank = int(variable["value"])
         elif not _VERSION.fullmatch(line):
@@ -169,7 +169,7 @@ def _documented(inputs: Sequence[InputText]) -> Iterator[_Process]:
         frames, pid = thread.get("frames"), thread.get("pid")
         if "owns_gil" not in thread or not isinstance(frames, list) or not isinstance(pid, int):
             continue
-        rank = int(named[1]) if (named := _RANK_IN_NAME.search(input_text.name)) else -1
+        rank = int(named[1]) if (named := RANK_IN_NAME.search(input_text.name)) else -1
         process = processes.setdefault((input_text.name, pid), _Process("", pid, rank))
         process.add_thread(str(thread.get("thread_id")), str(thread.get("thread_name")))[:] = [
             frame_text(str(one.get("filename")), one.get("line"), str(one.get("name")))
